@@ -1,7 +1,7 @@
 """Measures what the calls of `ClusterExecutor` cost, and fails if a figure misses its aim.  Run it
 on a quiet machine, with the extra `peers` and TMPDIR on a disk.
 
-    python -m tests.proofs.call_costs [trivial] [one-more] [latency] [many-files] [shared]
+    python -m tests.proofs.call_costs [trivial] [one-more] [latency] [records] [many-files] [shared]
 
 trivial   The CPU time of all processes for a script that makes 40 trivial calls, in turns with
           submitit's local executor.  It includes the start and the end of the background run.
@@ -10,6 +10,8 @@ one-more  The cost of a call from `submit` to its result, in a run with 10 000 f
           Calls follow each other for 30 s, so that the reconciler's periodic work counts too.
 latency   The time of a trivial call from `submit` to its result, in turns with the start of a
           Python that imports cloudpickle.
+records   The time of a later `submit` of a function whose module holds 50 000 records, in turns
+          with `pickle.dumps` of them.  They are dicts with a list inside, or dataclass instances.
 many-files  The time and memory of a call that opens 100 000 small files, in turns with the same
           call when it notes nothing.
 shared    The disk space of 500 waiting calls that share an argument of 200 MB.
@@ -17,6 +19,7 @@ shared    The disk space of 500 waiting calls that share an argument of 200 MB.
 
 import ctypes
 import os
+import pickle
 import resource
 import shutil
 import signal
@@ -27,6 +30,7 @@ import tempfile
 import time
 from contextlib import chdir, contextmanager
 from functools import partial
+from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -61,6 +65,21 @@ values = [job.result() for job in LocalExecutor("logs").map_array(square, number
 CPU_OF_ALL, OWN_CPU, TIME = "CPU of all processes", "CPU of the caller and the reconciler", "time"
 NAME, FEW, BATCH, SETTLE_S = "call", 100, 500, 10
 FILES, SHARING = 100_000, 500
+RECORDS = 50_000
+WITH_RECORDS = """
+from dataclasses import dataclass
+
+@dataclass
+class Record:
+    number: int
+    name: str
+    scores: list
+
+RECORDS = [{kind}(number=n, name=str(n), scores=[n, n / 2]) for n in range({count})]
+
+def pick(number):
+    return RECORDS[number]
+"""
 WITH_PEAK = """
 import os, sys
 _, status, usage = os.wait4(os.spawnv(os.P_NOWAIT, sys.argv[1], sys.argv[1:]), 0)
@@ -186,6 +205,37 @@ def latency(options):
         return compare(timed, sides, {TIME: 1.6}, 20 * options.turns)
 
 
+def records(options):
+    are_met = []
+    for title, kind in ("dicts", "dict"), ("dataclass instances", "Record"):
+        print(f"{f'a module of {RECORDS} {title}':40}{'a later submit':30}{'pickle.dumps':30}ratio")
+        with own_project() as project:
+            Path("dataset.py").write_text(WITH_RECORDS.format(kind=kind, count=RECORDS))
+            sys.path.insert(0, str(project))
+            are_met.append(later_submits(import_module("dataset"), 3 * options.turns))
+            sys.path.remove(str(project))
+            del sys.modules["dataset"]
+    return all(are_met)
+
+
+def later_submits(module, turns):
+    """Compare `submit` with pickling the module's records, and return whether the aim is met."""
+    futures = []
+
+    def submit():
+        futures.append(pool.submit(module.pick, len(futures)))
+
+    def measure(work):
+        figures = timed(work)
+        # A call that still ran would take a core from the next measurement.
+        assert futures[-1].result() == module.RECORDS[len(futures) - 1]
+        return figures
+
+    with ClusterExecutor(NAME) as pool:
+        measure(submit)  # Only the first one imports the module afresh.
+        return compare(measure, (submit, partial(pickle.dumps, module.RECORDS)), {TIME: 3}, turns)
+
+
 def many_files(options):
     print(f"{f'a call that opens {FILES} files':40}{'observed':30}{'not observed':30}ratio")
 
@@ -245,6 +295,7 @@ PARTS = {
     "trivial": trivial,
     "one-more": one_more,
     "latency": latency,
+    "records": records,
     "many-files": many_files,
     "shared": shared,
 }
