@@ -10,10 +10,12 @@ A call has these members, which `call_files.py` stores:
     about         the call's key, and the caller's version of Python
     modules       the user's own modules, source lines for tracebacks, and checksums of settings
     scope         what `call_reads` is to note, or None
+    hash-seed     the PYTHONHASHSEED with which the script has started, if any
     logging       the levels of the script's loggers
     counts        the number of pickles, and of their pieces
     piece-N       pickles that share one memo: the call's bulky parts, (function, args, kwargs),
-                  the state of the user's modules, and the definitions in all that by name
+                  the state of the user's modules, the objects that they share with the call, and
+                  the definitions in all that by name
 """
 
 # ruff: noqa: BLE001
@@ -27,7 +29,7 @@ import os
 import secrets
 import sys
 import zipfile
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from hashlib import sha256
 from importlib.util import MAGIC_NUMBER
 from pathlib import Path, PurePath
@@ -50,10 +52,13 @@ from cluster_reconciler.actors.functions.modules import (
     is_installed,
     may_be_path,
 )
-from cluster_reconciler.actors.functions.pickling import Pickler, pickled_in_pieces
+from cluster_reconciler.actors.functions.pickling import Pickler, QuickDigests, pickled_in_pieces
 from cluster_reconciler.actors.functions.state.changes import ChangeFinder, ModuleState
-from cluster_reconciler.actors.functions.state.fingerprints import label_of
-from cluster_reconciler.actors.functions.state.reach import Reach, words_in
+from cluster_reconciler.actors.functions.state.fingerprints import Fingerprinter, label_of
+from cluster_reconciler.actors.functions.state.reach import Reach, Walks, words_in
+from cluster_reconciler.actors.functions.state.shared_objects import SharedObjects, shared_objects
+from cluster_reconciler.actors.functions.state.usage import Usage
+from cluster_reconciler.actors.functions.state.working_memory import WorkingMemory, working_memory
 from cluster_reconciler.actors.functions.surroundings import Surroundings
 from cluster_reconciler.executors.node import call as program
 from cluster_reconciler.executors.node import call_reads, call_state
@@ -139,6 +144,8 @@ class _Needs(Struct, frozen=True):
     """The modules that it can import.  Those that are not the user's own are None."""
     doubt: str
     state: ModuleState
+    memory: WorkingMemory
+    shared: SharedObjects
     functions: list[FunctionType]
     """The user's functions that it can call by their names."""
 
@@ -151,11 +158,17 @@ class Packer:
     """Packs the calls of one executor.
 
     `copy` is the folder that its nodes get, if any.  With `surroundings`, they note what they read.
+    `earlier` has the keys of the calls that earlier starts have submitted.
     """
 
     def __init__(
-        self, copy: str | os.PathLike[str] = "", surroundings: Surroundings | None = None
+        self,
+        copy: str | os.PathLike[str] = "",
+        surroundings: Surroundings | None = None,
+        earlier: Container[str] = (),
     ) -> None:
+        self._earlier = earlier
+        self._walks: Walks = {}
         self._surroundings = surroundings
         self._copy = os.path.abspath(os.path.expanduser(copy)) if copy else ""
         self._own = OwnModules()
@@ -184,17 +197,24 @@ class Packer:
             (classes, {n: value for n, value in script.items() if id(value) in pickler.whole})
         )
         pieces.cut()
-        pickles += 2  # Those of the state and of the definitions.
+        pickles += 3  # Those of the state, of the shared objects and of the definitions.
 
         settings = _settings_of(needs.reached)
         why_no_key = hasher.doubt or needs.doubt
-        key = secrets.token_hex(10) if why_no_key else self._key(digest, needs, settings)
+        in_key = needs.state.without(needs.memory.collected)
+        key = self._key(digest, needs.state, needs, settings)
+        if why_no_key:
+            key = secrets.token_hex(10)
+        elif needs.memory.emptied and key not in self._earlier:  # 0.6.0 has counted collectors.
+            digest = Hasher(pickler, needs.memory.emptied).digest(call)
+            key = self._key(digest, in_key, needs, settings)
         sums = {setting: program.checksum(text) for setting, text in settings.items() if text}
         files = {module.path: module.content for module in needs.modules if module.path}
         members = {
             "about": f"{key}\n{program.PYTHON}".encode(),
             "modules": marshal.dumps((files, self._data(needs.modules), _lines(whole), sums)),
             "scope": marshal.dumps(self._scope(call, hasher, needs)),
+            "hash-seed": _hash_seed(),
             "logging": marshal.dumps(log_levels()),
             "counts": marshal.dumps((pickles, len(pieces.pieces))),
             **{f"piece-{number}": piece for number, piece in enumerate(pieces.pieces)},
@@ -207,37 +227,53 @@ class Packer:
             classes,
             unchecked=tuple(sorted(map(".".join, settings.keys() - sums.keys()))),
             warnings=tuple(self._warnings(call, pickler, needs)),
-            state=tuple(needs.state.variables()),
+            state=tuple(in_key.variables()),
         )
 
     def _add_state(self, call: _Parts, pickler: Pickler, hasher: Hasher) -> _Needs:
         """Pickle the state of the user's modules for a call that was just pickled and hashed."""
         reached, doubt = self._own.reached_from(hasher.modules | pickler.modules, hasher.texts)
         modules = {name: module for name, module in reached.items() if module}
-        reach = Reach(self._own.module, pickler.whole)
-        variables = reach.variables(call, modules, hasher.texts) if modules else {}
+        quick = QuickDigests()
+        reach = Reach(self._own.module, pickler.whole, quick, self._walks)
+        variables = reach.variables(call, modules, hasher.texts)
+        self._walks = reach.walks
+        variables = variables if modules else {}
         for name in {place[0] for place in variables} - modules.keys():
             if module := self._own.module(name):
                 modules[name] = module
-        state = self._changes.state_of(variables, pickler.modules, modules)
+        state = self._changes.state_of(variables, pickler.modules, modules, quick)
+        usage = Usage(reach)
+        memory = working_memory(state, reach.values | variables, usage, modules)
+        state = state.without(memory.flags)
         pickler.dump((state.values, state.aliases))
         if fields := [*state.values, *state.aliases, *state.aliases.values()]:
             # The state may need further modules, which the hasher notes on its way.
             _digest(hasher, [*state.values.values()])
             names = hasher.modules | pickler.modules | {field[0] for field in fields}
             reached, doubt = self._own.reached_from(names, hasher.texts)
-        return _Needs(reached, doubt, state, reach.functions)
+        literals = {p: value for p, value in reach.values.items() if p not in variables}
+        parts = state.parts | {f: value for f, value, _ in Fingerprinter().parts_of(literals)}
+        parts = {field: value for field, value in parts.items() if reached.get(field[0])}
+        shared = shared_objects(parts, state, usage, pickler, memory.emptied)
+        pickler.dump((shared.values, shared.nodes_own))
+        return _Needs(reached, doubt, state, memory, shared, reach.functions)
 
     def _key(
-        self, digest: bytes, needs: _Needs, settings: Mapping[tuple[str, str], str | None]
+        self,
+        digest: bytes,
+        state: ModuleState,
+        needs: _Needs,
+        settings: Mapping[tuple[str, str], str | None],
     ) -> str:
         versions = {name: module.digest for name, module in needs.reached.items() if module}
         built = self._own.built
         versions = {name: built[name] for name in needs.reached.keys() & built} | versions
         known = sorted(item for item in settings.items() if item[1])
         # A call without state must keep the key that earlier versions gave it.
-        has_state = needs.state.values or needs.state.aliases
-        with_state = [needs.state.identity] if has_state else []
+        with_state: list[object] = [state.identity] if state.fields() else []
+        if needs.shared.may_change:
+            with_state.append("shared objects")
         parts = program.PYTHON, digest, sorted(versions.items()), known, *with_state
         return sha256(ascii(parts).encode()).hexdigest()[:20]
 
@@ -249,6 +285,8 @@ class Packer:
 
     def _warnings(self, call: _Parts, pickler: Pickler, needs: _Needs) -> Iterator[str]:
         yield from needs.state.warnings
+        yield from needs.state.warnings_on_varying(needs.shared.values)
+        yield from needs.memory.warnings
         whole = [each for each in pickler.whole.values() if isinstance(each, FunctionType)]
         names = dict(_variables_of(call, whole)) | needs.state.generators
         names |= {label_of(field): value for field, value in needs.state.values.items()}
@@ -281,6 +319,20 @@ def _digest(hasher: Hasher, value: object) -> bytes:
     except Exception as error:
         hasher.doubt = f"its function or an argument cannot be hashed ({type(error).__name__})"
         return b""
+
+
+@functools.cache
+def _hash_seed() -> bytes:
+    """Return the PYTHONHASHSEED of this process.  A value that it has set itself has no effect."""
+    if not sys.flags.hash_randomization:
+        return b"0"
+    try:
+        lines = Path("/proc/self/environ").read_bytes().split(b"\0")
+        variables = dict(line.partition(b"=")[::2] for line in lines)
+    except OSError:
+        variables = dict(os.environb)
+    seed = variables.get(b"PYTHONHASHSEED", b"")
+    return seed if seed.isdigit() else b""
 
 
 def _settings_of(reached: Mapping[str, Module | None]) -> dict[tuple[str, str], str | None]:

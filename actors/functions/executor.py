@@ -104,7 +104,9 @@ class ClusterExecutor(Executor):
         self._folder, self._trust, self._resumes = own.files.path, trust, resume
         self._equal_calls: Counter[str] = Counter()
         try:
-            self._packer, self._packing = calls.Packer(own.copy, own.surroundings), threading.Lock()
+            earlier = own.earlier_calls | {job.values.get("call", "") for job in own.found}
+            self._packer = calls.Packer(own.copy, own.surroundings, earlier)
+            self._packing = threading.Lock()
             self._follower = Follower(own, start_s)
         except BaseException:
             own.abandon()

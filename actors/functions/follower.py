@@ -151,7 +151,7 @@ class Follower:
         if self._unclaimed:
             self.warn(f"calls of an earlier script go on: {some(sorted(self._unclaimed))}")
         self._delivering.start()
-        after_each_cell(self._report_now)
+        after_each_cell(self._end_cell)
         self._following.start()
 
     def expect_call(self) -> None:
@@ -466,7 +466,10 @@ class Follower:
             self._report_s *= 2
             self.warn(printable(str(self._reuse)))
 
-    def _report_now(self) -> None:
+    def _end_cell(self) -> None:
+        """Report on a notebook's cell.  The next one gets its own warnings, even the same."""
+        self._told.clear()
+        self._last_warning = ""
         with self._asking, suppress(ControlError):
             if self._report_at < inf and not self._why_ended:
                 self._report_reuse()

@@ -14,7 +14,7 @@ import inspect
 import os
 import pickle
 import typing
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from hashlib import sha256
@@ -83,7 +83,9 @@ def _uses_sys_path(code: CodeType) -> bool:
 class Hasher:
     """Hashes objects as `pickler` would send them, and notes the modules that they need."""
 
-    def __init__(self, pickler: Any) -> None:
+    def __init__(self, pickler: Any, stand_ins: Mapping[int, object] | None = None) -> None:
+        """Prepare to hash, with `stand_ins` in place of the objects with these ids."""
+        self._stand_ins = stand_ins or {}
         self.modules: set[str] = set()
         self.texts: set[str] = set()
         """The strings that may name code."""
@@ -137,7 +139,7 @@ class Hasher:
             self._all("again", [self._seen[id(value)][0]])
         else:
             self._seen[id(value)] = len(self._seen), value
-            self._object(value)
+            self._object(self._stand_ins.get(id(value), value))
 
     def _object(self, value: Any) -> None:
         kind = type(value)

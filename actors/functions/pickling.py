@@ -5,6 +5,7 @@
 import functools
 import gc
 import marshal
+import pickle
 from collections import ChainMap
 from collections.abc import Callable, Iterable
 from hashlib import sha256
@@ -167,8 +168,29 @@ def _pickled_size(value: object) -> int:
     return sum(sizes)
 
 
-def pickled_digest(value: object) -> bytes:
-    """Return a digest of the value's pickle.  It is quick, but holds only within this process."""
+class QuickDigests:
+    """Hashes pickles, each once while a call is packed.  The digests hold only in this process."""
+
+    def __init__(self) -> None:
+        self._known: dict[int, tuple[bytes, object]] = {}  # Keeping an object keeps its id unique.
+
+    def of(self, value: object) -> bytes:
+        """Return the digest of the value's pickle, or raise what pickling raises."""
+        if id(value) not in self._known:
+            self._known[id(value)] = _pickled_digest(value), value
+        return self._known[id(value)][0]
+
+
+def _pickled_digest(value: object) -> bytes:
     digest = sha256()
-    Pickler(digest.update).dump(value)
+
+    def write(part: bytes) -> None:
+        if type(part) is bytes and b"__main__" in part:
+            raise pickle.PicklingError("a name does not show an edit of the script's definition")
+        digest.update(PickleBuffer(part).raw())
+
+    try:  # The plain pickler runs no Python code for each object, so it is several times quicker.
+        pickle.Pickler(SimpleNamespace(write=write), protocol=5).dump(value)
+    except Exception:  # noqa: BLE001 - an object may raise anything
+        Pickler(digest.update).dump(value)
     return digest.digest()

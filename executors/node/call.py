@@ -329,9 +329,9 @@ def _load(read: Callable[[str], bytes]) -> tuple[Any, dict[str, type], dict[str,
     unpickler = _Unpickler(io.BytesIO(b"".join(read(f"piece-{n}") for n in range(pieces))))
     unpickler.helpers = marshal.loads(read("helpers"))
     own = {"__file__": os.path.dirname(os.path.abspath(__file__)), "__spec__": None}
-    *_, call, state, (classes, of_script) = [unpickler.load() for _ in range(pickles)]
-    if any(state):
-        __import__("call_state").apply(*state)
+    *_, call, state, shared, (classes, of_script) = [unpickler.load() for _ in range(pickles)]
+    if any(state) or any(shared):
+        __import__("call_state").apply(*state, *shared)
     return call, classes, {**of_script, **own}
 
 
@@ -431,6 +431,16 @@ def _exit_when_idle(code: int) -> None:
     os._exit(code)
 
 
+def _adopt_hash_seed(seed: str) -> None:
+    """Start this Python again with the script's PYTHONHASHSEED, unless the node has its own.
+
+    In the group's `env`, the variable would repeat all calls that were made without it.
+    """
+    if seed and not os.environ.get("PYTHONHASHSEED"):
+        words = [sys.executable, *sys.orig_argv[1:]]
+        os.execve(sys.executable, words, {**os.environ, "PYTHONHASHSEED": seed})  # noqa: S606
+
+
 def main(read: Callable[[str], bytes]) -> int:
     """Run the call whose parts `read` returns by name, and return the exit code."""
     outcome, summary, pid = os.path.abspath(OUTCOME), os.path.abspath(SUMMARY), os.getpid()
@@ -438,6 +448,7 @@ def main(read: Callable[[str], bytes]) -> int:
         os.unlink(left_by_earlier_try)
     key, python = read("about").decode().split("\n")
     if python == PYTHON:
+        _adopt_hash_seed(read("hash-seed").decode())
         head, body = _run(read)
     else:
         message = f"the call was made with {python}, but the node's {sys.executable} is {PYTHON}"

@@ -6,18 +6,21 @@ between two fresh imports, such as a timestamp, which would give the call a new 
 """
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from cluster_reconciler.actors.functions.credentials import is_credential
+from cluster_reconciler.actors.functions.generators import is_generator
 from cluster_reconciler.actors.functions.modules import Module, has_other_content
-from cluster_reconciler.actors.functions.pickling import Pickler
+from cluster_reconciler.actors.functions.pickling import Pickler, QuickDigests
 from cluster_reconciler.actors.functions.state.fingerprints import (
     GENERATOR,
     Field,
     Fingerprint,
     Fingerprinter,
+    is_within,
     label_of,
 )
 from cluster_reconciler.actors.functions.state.fresh_import import (
@@ -45,6 +48,35 @@ class ModuleState(Struct):
     generators: dict[str, object] = {}
     """The random generators that each import seeds alike, by their names."""
     warnings: list[str] = []
+    parts: dict[Field, object] = {}
+    """All fields of the compared variables, with the values that they have in the script."""
+    imported: _Fingerprints = {}
+    """The fingerprints after a fresh import, if there was one."""
+    varying: set[Field] = set()
+    """The fields that differ between two fresh imports."""
+
+    def fields(self) -> set[Field]:
+        """Return the fields that are sent."""
+        return {*self.values, *self.aliases}
+
+    def without(self, fields: Container[Field]) -> "ModuleState":
+        """Return the state that is left if these fields stay as imported."""
+        return replace(
+            self,
+            values={f: value for f, value in self.values.items() if f not in fields},
+            aliases={f: other for f, other in self.aliases.items() if f not in fields},
+            identity=[pair for pair in self.identity if not is_within(pair[0], fields)],
+        )
+
+    def warnings_on_varying(self, shared: Container[Field]) -> Iterator[str]:
+        """Name the varying fields.  Those within `shared` are a part of the call's own pickle."""
+        named = [f for f in self.parts if f in self.varying and not is_generator(self.parts[f])]
+        why = "as each import gives another value"
+        if own := [label_of(field) for field in named if not is_within(field, shared)]:
+            yield f"calls do not get this script's {some(own)}, {why}; {_ADVICE}"
+        if copied := [label_of(field) for field in named if is_within(field, shared)]:
+            cause = f"calls get a copy of {some(copied)}, and may run again at each start, {why}"
+            yield f"{cause}; to avoid that, set a fixed value"
 
     def variables(self) -> list[str]:
         """Return the names of the variables that count in the call's key."""
@@ -64,6 +96,7 @@ class ChangeFinder:
         variables: Mapping[Place, object],
         needed: Iterable[str],
         modules: Mapping[str, Module],
+        quick: QuickDigests,
     ) -> ModuleState:
         """Return the state for a call that reaches these variables and modules.
 
@@ -71,7 +104,7 @@ class ChangeFinder:
         """
         if not variables:
             return ModuleState()
-        parts = [*self._fingerprinter.parts_of(variables)]
+        parts = [*self._fingerprinter.parts_of(variables, quick)]
         here = {field: fingerprint for field, _, fingerprint in parts}
         values = {field: value for field, value, _ in parts}
         order = tuple(sorted(modules.keys() & needed)), tuple(variables)
@@ -81,7 +114,7 @@ class ChangeFinder:
         except NoFreshImport as why:
             names = some([*map(".".join, variables)])
             cause = f"calls do not get this script's changes to {names}, if any, because {why}"
-            return ModuleState(warnings=[f"{cause}; {_ADVICE}"])
+            return ModuleState(warnings=[f"{cause}; {_ADVICE}"], parts=values)
         return _state(values, here, fresh, second)
 
     def _imported(
@@ -110,11 +143,10 @@ class ChangeFinder:
 
 
 def _state(
-    values: Mapping[Field, object], here: _Fingerprints, fresh: _Fingerprints, second: _Fingerprints
+    values: dict[Field, object], here: _Fingerprints, fresh: _Fingerprints, second: _Fingerprints
 ) -> ModuleState:
     """Sort the script's fields by how they compare with two fresh imports."""
-    state = ModuleState()
-    varying: list[str] = []
+    state = ModuleState(parts=values, imported=fresh)
     unpicklable: list[Field] = []
     # Whether a field is sent, if that also decides about its own fields.
     settled: dict[Field, bool] = {}
@@ -124,7 +156,7 @@ def _state(
             settled[field] = settled[field[:-1]]
         elif fresh.get(field) != second.get(field):
             settled[field] = False
-            varying += [] if kind == GENERATOR else [label_of(field)]  # Its draws are to differ.
+            state.varying.add(field)
         elif _is_kept(fresh.get(field), fingerprint) and not (other and settled.get(other)):
             state.generators |= {label_of(field): values[field]} if kind == GENERATOR else {}
         elif other:
@@ -137,18 +169,11 @@ def _state(
         if settled.get(field) and not _is_secret(field, values[field]):
             state.identity.append((field, fingerprint))
     state.identity.sort()
-    if varying:
-        cause = (
-            f"calls do not get this script's {some(varying)}, as each import gives another value"
-        )
-        state.warnings.append(f"{cause}; {_ADVICE}")
-    if unpicklable:
-        _hold_back(state, unpicklable)
-    return state
+    return _held_back(state, unpicklable) if unpicklable else state
 
 
-def _hold_back(state: ModuleState, unpicklable: list[Field]) -> None:
-    """Take out of the state what may belong to the unpicklable fields, and warn of it.
+def _held_back(state: ModuleState, unpicklable: list[Field]) -> ModuleState:
+    """Return the state without what may belong to the unpicklable fields, and warn of it.
 
     Without its threads, a pool's count of idle ones would make a call wait for ever.  A private
     variable of the same module may be a flag such as `_is_connected`.
@@ -159,13 +184,11 @@ def _hold_back(state: ModuleState, unpicklable: list[Field]) -> None:
         length = 1 if is_private else 2
         return any(field[:length] == other[:length] for other in unpicklable)
 
-    held = {field for field in (*state.values, *state.aliases) if is_tied(field)}
-    state.values = {field: value for field, value in state.values.items() if field not in held}
-    state.aliases = {field: other for field, other in state.aliases.items() if field not in held}
-    state.identity = [(field, value) for field, value in state.identity if not is_tied(field)]
+    held = {field for field in state.fields() if is_tied(field)}
     names = some(sorted({label_of(field[:2]) for field in (*held, *unpicklable)}))
     cause = f"{label_of(unpicklable[0])} cannot be pickled, so calls get {names} as imported"
     state.warnings.append(f"{cause}; if a call needs more, set that inside the function")
+    return state.without(held)
 
 
 def _is_kept(fresh: Fingerprint | None, here: Fingerprint) -> bool:

@@ -9,7 +9,7 @@ the machine's device.  Only the first is sent to a call.
 import copyreg
 import threading
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from enum import Enum
@@ -20,7 +20,7 @@ from typing import Any
 from cluster_reconciler.actors.functions.generators import is_generator
 from cluster_reconciler.actors.functions.keys import Hasher
 from cluster_reconciler.actors.functions.modules import is_own_class
-from cluster_reconciler.actors.functions.pickling import Pickler, pickled_digest
+from cluster_reconciler.actors.functions.pickling import Pickler, QuickDigests
 from cluster_reconciler.actors.functions.state.reach import Place
 from cluster_reconciler.executors.node.call_state import ATTRIBUTE, INDEX, ITEM
 
@@ -55,7 +55,7 @@ class Fingerprinter:
         self._earlier: dict[bytes, str] = {}
 
     def parts_of(
-        self, variables: Mapping[Place, object]
+        self, variables: Mapping[Place, object], quick: QuickDigests | None = None
     ) -> Iterator[tuple[Field, object, Fingerprint]]:
         """Yield each field with its value and fingerprint, an owner before its own fields.
 
@@ -63,9 +63,10 @@ class Fingerprinter:
         of their definitions.
         """
         self._earlier, self._digests = self._digests, {}
+        quick = quick or QuickDigests()
         owners: dict[int, tuple[Field, object]] = {}  # Keeping an object keeps its id unique.
         for place, value in variables.items():
-            parts = [(_field_of(place), value)]
+            parts = [(field_of(place), value)]
             for field, part in parts:  # The list grows meanwhile.
                 if id(part) in owners:
                     yield field, part, (ALIAS, "", (), owners[id(part)][0])
@@ -75,22 +76,22 @@ class Fingerprinter:
                 fields = _fields_of(part) if len(field) - len(place) < DEPTH_MAX else None
                 if fields is None or len(parts) + len(fields) > FIELDS_MAX:
                     kind = GENERATOR if is_generator(part) else WHOLE
-                    yield field, part, (kind, self._digest(part), (), None)
+                    yield field, part, (kind, self._digest(part, quick), (), None)
                     continue
                 parts += (((*field, step), item) for step, item in fields.items())
-                yield field, part, (OPENED, self._digest(_frame_of(part)), (*fields,), None)
+                yield field, part, (OPENED, self._digest(_frame_of(part), quick), (*fields,), None)
 
-    def _digest(self, value: object) -> str:
+    def _digest(self, value: object, quick: QuickDigests) -> str:
         if type(value) is ContextVar:
-            return self._digest((ContextVar, value.get(None)))
+            return self._digest((ContextVar, value.get(None)), quick)
         try:
-            quick = pickled_digest(value)
-            digest = self._earlier.get(quick) or Hasher(Pickler()).digest(value).hex()
+            pickled = quick.of(value)
+            digest = self._earlier.get(pickled) or Hasher(Pickler()).digest(value).hex()
         except Exception:
             with suppress(Exception):
                 return _TolerantHasher(Pickler()).digest(value).hex()
             return type(value).__qualname__
-        self._digests[quick] = digest
+        self._digests[pickled] = digest
         return digest
 
 
@@ -99,7 +100,26 @@ def label_of(field: Field) -> str:
     return ".".join([field[0], *(step[1:] for step in field[1:])])
 
 
-def _field_of(place: Place) -> Field:
+def fingerprint_of(value: object) -> Fingerprint:
+    """Return the fingerprint that a variable with this value has."""
+    return next(Fingerprinter().parts_of({("", ""): value}))[2]
+
+
+def is_within(field: Field, owners: Container[Field]) -> bool:
+    """Return whether the field is one of `owners`, or a part of one."""
+    return any(field[:length] in owners for length in range(2, len(field) + 1))
+
+
+def is_mutable(value: object) -> bool:
+    """Return whether code can tell the value from a copy.  It cannot for a number or a path."""
+    kind = type(value)
+    if issubclass(kind, _WITHOUT_IDENTITY) or value is NotImplemented:
+        return False
+    return kind.__hash__ in (None, object.__hash__) or hasattr(kind, "__setitem__")
+
+
+def field_of(place: Place) -> Field:
+    """Return the field that is a whole variable."""
     return place[0], *(ATTRIBUTE + name for name in place[1:])
 
 

@@ -9,12 +9,16 @@ import logging
 import re
 import sys
 from collections.abc import Callable, Collection, Container, Iterable, Mapping
+from contextlib import suppress
 from enum import Enum
 from types import CodeType, FrameType, FunctionType, MemberDescriptorType, ModuleType
 from typing import Any
 
+from msgspec import Struct
+
 from cluster_reconciler.actors.functions.keys import names_in
 from cluster_reconciler.actors.functions.modules import Module, imported_by
+from cluster_reconciler.actors.functions.pickling import QuickDigests
 from cluster_reconciler.executors.node.call import setting_text
 
 Place = tuple[str, ...]
@@ -23,6 +27,22 @@ Place = tuple[str, ...]
 _BY_COMPUTED_NAME = frozenset({"getattr", "vars", "dir", "globals", "__dict__"})
 _WRAPPERS = {property: "fget", functools.cached_property: "func"}
 _WITHOUT_STATE = FrameType | logging.Logger | MemberDescriptorType
+_CODE = FunctionType | ModuleType | type
+_LONG = 100
+"""The length from which pickling a container is quicker than walking through it again."""
+
+
+class Contents(Struct, frozen=True):
+    """What a walk through a long container has found."""
+
+    container: object
+    """Keeping it keeps its id unique."""
+    code: list[object]
+    held: set[int]
+
+
+Walks = dict[tuple[int, bytes], Contents]
+"""The contents of containers, by the id and the quick digest of each."""
 
 
 class Reach:
@@ -31,12 +51,27 @@ class Reach:
     Code that reads `x.rate` reaches the variable `rate` of each module and class met on the way.
     """
 
-    def __init__(self, module_of: Callable[[str], Module | None], whole: Container[int]) -> None:
+    def __init__(
+        self,
+        module_of: Callable[[str], Module | None],
+        whole: Container[int],
+        quick: QuickDigests,
+        earlier: Walks,
+    ) -> None:
         """Prepare one walk.
 
         `module_of` returns a module of the user's by its name.  `whole` has the ids of the
-        definitions that are pickled together with their variables.
+        definitions that are pickled together with their variables.  `earlier` are the `walks` of
+        the last call.
         """
+        self._quick = quick
+        self._earlier = earlier
+        self.walks: Walks = {}
+        self._held: set[int] = set()
+        self.unfollowed: set[str] = set()
+        """The words of code that the walk cannot follow."""
+        self.values: dict[Place, object] = {}
+        """The reached variables, including those that still have their literals."""
         self._module_of, self._whole = functools.cache(module_of), whole
         self._variables: dict[Place, object] = {}
         self._scopes: dict[Place, Mapping[str, Any]] = {}
@@ -68,6 +103,10 @@ class Reach:
                 self._read(place)
         return {place: self._variables[place] for place in _as_defined(self._variables)}
 
+    def is_held(self, value: object) -> bool:
+        """Return whether an object of the call refers to the value, as a closure or a list may."""
+        return id(value) in self._held or any(id(value) in w.held for w in self.walks.values())
+
     def _named(self) -> set[Place]:
         """Return the variables that the code met so far can name."""
         open_scopes = self._as_objects if self._words & _BY_COMPUTED_NAME else set()
@@ -84,7 +123,8 @@ class Reach:
         if loaded := sys.modules.get(name):
             self._scopes[name,] = vars(loaded)
         else:  # Only the node will import it, so its code cannot be followed here.
-            self._words.update(re.findall(r"\w+", module.content.decode(errors="replace")))
+            self.unfollowed.update(re.findall(r"\w+", module.content.decode(errors="replace")))
+            self._words |= self.unfollowed
 
     def _visit(self, value: Any) -> None:
         kind = type(value)
@@ -99,8 +139,20 @@ class Reach:
             self._as_objects.add((name,))
         elif issubclass(kind, type):
             self._visit_class(value)
-        elif not (kind is dict and "__builtins__" in value):  # Those are the globals of some code.
-            self._waiting += filter(gc.is_tracked, (kind, *gc.get_referents(value)))
+        elif issubclass(kind, list | tuple | dict | set) and len(gc.get_referents(value)) >= _LONG:
+            self._waiting += self._contents_of(value).code
+        else:
+            self._waiting += _referents(value, self._held)
+
+    def _contents_of(self, container: object) -> Contents:
+        """Walk through a long container, unless it is as the last call has found it."""
+        key = id(container), b""
+        if not _is_globals(container):
+            with suppress(Exception):
+                key = id(container), self._quick.of(container)
+        known = self._earlier.get(key) if key[1] else None
+        self.walks[key] = known or _walk(container)
+        return self.walks[key]
 
     def _visit_function(self, function: FunctionType) -> None:
         scope, code = function.__globals__, function.__code__
@@ -159,7 +211,9 @@ class Reach:
         elif is_special and value.__globals__.get("__name__") != "__main__":  # type: ignore[union-attr]
             return  # A library has generated this method.
         elif not (issubclass(type(value), _WITHOUT_STATE) or self._is_as_written(place, value)):
-            self._variables[place] = value
+            self.values[place] = self._variables[place] = value
+        elif ".".join(place[1:]) in module.constants:
+            self.values[place] = value
 
     def _read_attributes(self, place: Place, definition: Any, module: Module) -> None:
         """Note the variables that belong to a function: its attributes and its defaults."""
@@ -183,6 +237,32 @@ class Reach:
             return False
         is_data_of_user = len(source) > 1 and self._module_of(source[0]) is not None
         return not is_data_of_user or type(value) is ModuleType or _is_defined_at(source, value)
+
+
+def _is_globals(value: object) -> bool:
+    return type(value) is dict and "__builtins__" in value
+
+
+def _referents(value: object, held: set[int]) -> Iterable[object]:
+    """Return the objects in a value that may lead to code, and add the ids of all to `held`."""
+    referents = [] if _is_globals(value) else gc.get_referents(value)
+    held.update(id(each) for each in referents if type(each) not in (str, int, float))
+    return filter(gc.is_tracked, (type(value), *referents))
+
+
+def _walk(container: object) -> Contents:
+    contents = Contents(container, [], set())
+    seen: set[int] = set()
+    waiting = [container]
+    for value in waiting:  # The list grows meanwhile.
+        if id(value) in seen or issubclass(type(value), _WITHOUT_STATE):
+            continue
+        seen.add(id(value))
+        if issubclass(type(value), _CODE):
+            contents.code.append(value)
+        else:
+            waiting += _referents(value, contents.held)
+    return contents
 
 
 def _as_defined(places: Collection[Place]) -> list[Place]:

@@ -10,7 +10,7 @@ import pytest
 
 from cluster_reconciler.actors.functions.calls import Packer
 from cluster_reconciler.actors.functions.outcomes import read_outcome
-from cluster_reconciler.actors.functions.state import changes
+from cluster_reconciler.actors.functions.state import changes, reach
 
 pytestmark = pytest.mark.process
 
@@ -32,7 +32,7 @@ class Script:
         exec(source, self.scope)
 
     def call(self):
-        return self.packer.pack(sys.modules["conf"].f, (), {})
+        return self.packer.pack(self.scope.get("f") or sys.modules["conf"].f, (), {})
 
     def value_of(self, call, **env):
         call.save(self.node / "file")
@@ -310,3 +310,185 @@ def test_a_change_beside_a_lock_in_a_dict_with_other_keys_than_strings_is_named(
     script.run("conf.STEPS[1] = 5")
 
     assert "conf.STEPS cannot be pickled" in script.call().warnings[0]
+
+
+@pytest.mark.parametrize(
+    "module",
+    [
+        "_on = False\ndef g():\n global _on\n if not _on: SET_UP; _on = True",
+        "ON = False\ndef g():\n global ON\n if ON: return\n SET_UP; ON = True",
+        "_d = None\ndef g():\n global _d\n if _d is None: SET_UP; _d = 'cpu'\n"
+        "def reset():\n global _d\n _d = None",
+        "class C:\n _on = False\n @classmethod\n def g(cls):\n"
+        "  if not cls._on: SET_UP; cls._on = True\ng = lambda: C.g()",
+        "def g():\n if not g.done: SET_UP; g.done = True\ng.done = False",
+        "_on, LOG = False, []\ndef g():\n global _on\n if not _on: SET_UP; _on = True; LOG.append(1)",
+    ],
+)
+def test_a_function_that_the_script_has_tried_sets_itself_up_again(script, module, monkeypatch):
+    monkeypatch.setenv("MODE", "")
+    module = module.replace("SET_UP", "os.environ['MODE'] = 'set up'")
+    script.begin(f"import os\n{module}\ndef f(): g(); return os.getenv('MODE')")
+    untried = script.call()
+
+    script.run("conf.f()")
+    tried = script.call()
+
+    assert script.value_of(tried) == "set up" and tried.key == untried.key
+    assert ["as imported; if" in text for text in tried.warnings] == [True]
+
+
+@pytest.mark.parametrize("loading", ["ROWS.extend([1])", "add()", "fill(ROWS)"])
+def test_a_flag_is_sent_with_what_its_function_has_filled(script, loading):
+    script.begin(f"""
+ROWS, _done = [], False
+def add(): ROWS.append(1)
+def fill(rows): rows.append(1)
+def f():
+    global _done
+    if not _done: {loading}; _done = True
+    return ROWS
+""")
+    script.run("conf.f()")
+    call = script.call()
+
+    assert script.value_of(call) == [1]
+    assert ["conf._done, and run again" in text for text in call.warnings] == [True]
+
+
+@pytest.mark.parametrize(("name", "change"), [("N", "conf.N = 128"), ("_n", "conf.use(128)")])
+def test_a_setting_arrives_although_the_function_would_fill_in_a_default(script, name, change):
+    script.begin(f"""
+{name} = None
+def use(n):
+    global {name}
+    {name} = n
+def f():
+    global {name}
+    if {name} is None: {name} = 32
+    return {name}
+""")
+    script.run(change)
+
+    assert script.value_of(script.call()) == 128
+
+
+TIMED = """
+import collections, functools, time
+TIMES = collections.defaultdict(list)
+def timed(function):
+    @functools.wraps(function)
+    def wrapper():
+        now = time.perf_counter()
+        {}
+        return function()
+    return wrapper
+@timed
+def f(): return 7
+def report(): return TIMES
+"""
+
+
+@pytest.mark.parametrize(
+    ("adding", "definition"),
+    [
+        ("TIMES['f'].append(now)", ""),
+        ("TIMES['f'].append(now)", "@conf.timed\ndef f(): return 7"),
+        ("TIMES.setdefault(function.__name__, []).append(now)", ""),
+        ("TIMES['f'] = TIMES.get('f', 0) + now", ""),
+        ("if 'f' not in TIMES: TIMES['f'] = 0\n        TIMES['f'] += now", ""),
+    ],
+)
+def test_timings_that_a_call_only_adds_to_are_not_in_its_key(script, adding, definition):
+    script.begin(TIMED.format(adding))
+    script.run(definition or "f = conf.f")
+    untried = script.call()
+
+    script.run("f()")
+    tried = script.call()
+
+    assert (tried.key, tried.warnings, script.value_of(tried)) == (untried.key, (), 7)
+
+
+@pytest.mark.parametrize(
+    "reader",
+    [
+        "def g(): return C['n']",
+        "def g(): return C.setdefault('n', 1)",
+        "def g(c=C): return c['n']",
+        "ALL = [C]\ndef g(): return ALL[0]['n']",
+        "OTHER = C\ndef g(): return OTHER['n']",
+        "def g(): return globals()['c'.upper()]['n']",
+        "def g():\n import conf as this\n return this.C['n']",
+    ],
+)
+def test_a_container_that_a_call_adds_to_and_reads_stays_in_its_key(script, reader):
+    script.begin(f"C = {{}}\n{reader}\ndef f():\n C['seen'] = True\n return g()")
+    script.run("conf.C['n'] = 2")
+    before = script.call()
+
+    script.run("conf.C['n'] = 3")
+
+    assert script.call().key != before.key and script.value_of(script.call()) == 3
+
+
+@pytest.mark.parametrize(
+    "module",
+    [
+        "M = {}\ndef f(n=2):\n if n not in M: M[n] = n\n return M[n]",
+        "class C:\n on = False\n def go(self):\n  if not self.on: self.on = True\n"
+        "M = C()\ndef f(): M.go()",
+    ],
+)
+def test_other_working_memory_that_the_script_has_filled_is_named(script, module):
+    script.begin(module)
+    script.run("conf.f()")
+
+    assert ["a copy of conf.M, and" in text for text in script.call().warnings] == [True]
+
+
+@pytest.mark.parametrize(
+    ("value", "field"),
+    [
+        ("types.SimpleNamespace(n=1)", ".n"),
+        ("types.SimpleNamespace(n=1, began=time.time())", ".n"),
+        ("{'n': 1}", "['n']"),
+        ("{}", "['n']"),
+        ("[1]", "[0]"),
+        ("{'a': {'n': 1}}", "['a']['n']"),
+    ],
+)
+def test_a_module_sees_what_the_scripts_function_sets_in_its_object(script, value, field):
+    script.begin(f"import time, types\ncfg = {value}\ndef train(): return cfg{field}")
+    script.run(f"from conf import cfg\ndef f():\n cfg{field} = 5\n return conf.train()")
+
+    assert script.value_of(script.call()) == 5
+
+
+def test_a_shared_object_has_the_scripts_settings_and_the_nodes_device(script):
+    script.begin("""
+import os, types
+cfg = types.SimpleNamespace(n=1, epochs=1, device=os.path.expandvars("$KIND"), data=os.getcwd())
+def train(): return cfg.n, cfg.epochs, cfg.device
+""")
+    script.run("from conf import cfg\ncfg.epochs = 9")
+    script.run("def f():\n cfg.n = 5\n return conf.train(), cfg.data")
+
+    assert script.value_of(script.call(), KIND="GPU") == ((5, 9, "GPU"), os.getcwd())
+
+
+def test_a_long_list_is_walked_again_only_after_a_change(script, monkeypatch):
+    script.begin("""
+ROWS = [{"tags": [n]} for n in range(2000)]
+N = 1
+def size(): return N
+def f(): return ROWS[0]["tags"][0]()
+""")
+    script.call()
+    with monkeypatch.context() as patch:
+        patch.setattr(reach, "_walk", None)
+        script.call()
+
+    script.run("conf.ROWS[0]['tags'][0] = conf.size; conf.N = 5")
+
+    assert script.value_of(script.call()) == 5
