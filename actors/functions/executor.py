@@ -104,7 +104,7 @@ class ClusterExecutor(Executor):
         self._folder, self._trust, self._resumes = own.files.path, trust, resume
         self._equal_calls: Counter[str] = Counter()
         try:
-            earlier = own.earlier_calls | {job.values.get("call", "") for job in own.found}
+            earlier = {job.values.get("call", "") for job in own.found}.union(own.earlier_calls)
             self._packer = calls.Packer(own.copy, own.surroundings, earlier)
             self._packing = threading.Lock()
             self._follower = Follower(own, start_s)

@@ -3,6 +3,7 @@
 import json
 import os
 import pickle
+import random
 import sys
 import threading
 import time
@@ -520,3 +521,18 @@ def test_a_notebook_gets_the_line_on_reuse_before_its_cell_ends(run, monkeypatch
     hooks[0]()
 
     assert run.warnings[-1].startswith("kept 1 result")
+
+
+def test_a_notebook_gets_a_warning_once_in_each_cell_to_which_it_applies(run, monkeypatch):
+    hooks = []
+    shell = SimpleNamespace(events=SimpleNamespace(register=lambda _, hook: hooks.append(hook)))
+    monkeypatch.setitem(sys.modules, "IPython", SimpleNamespace(get_ipython=lambda: shell))
+    pool = ClusterExecutor("t")
+    generator = random.Random(0)
+
+    for _cell in range(2):
+        for _call in range(3):
+            pool.submit(id, generator)
+        hooks[0]()
+
+    assert sum("a copy of the generator" in text for text in run.warnings) == 2
