@@ -4,14 +4,17 @@ Like a local call, that process has an empty folder and no arguments.  Unlike a 
 script's variables and the modules' own paths, so that only the script's changes make a difference.
 """
 
+import atexit
 import marshal
 import os
+import shutil
 import signal
 import subprocess
 import sys
 import tempfile
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 from typing import Any, NoReturn
@@ -48,6 +51,7 @@ def fresh_fingerprints(
             "path": [*map(os.path.abspath, sys.path)],
             "program": sys.argv[:1],
             "project": os.getcwd(),
+            "overlay": _overlay(),
             "needed": [*needed],
             "places": [*places],
         }
@@ -59,9 +63,23 @@ def fresh_fingerprints(
         raise NoFreshImport(f"a fresh import takes more than {TIMEOUT_S} s") from None
     except (OSError, EOFError, ValueError):
         raise NoFreshImport("a fresh import gives no answer") from None
+    if isinstance(found, str) and on_other_day:
+        # C code does not find the other day's folder in the overlay, but today's really exists.
+        return fresh_fingerprints(needed, places, on_other_day=False)
     if isinstance(found, str):
         raise NoFreshImport(f"a fresh import {found}")
     return found
+
+
+@cache
+def _overlay() -> str:
+    """Return the folder for what this script's fresh imports create.
+
+    They share it, so that a module which numbers its folders gets another number in each.
+    """
+    folder = tempfile.mkdtemp(prefix="cluster-reconciler-imports-")
+    atexit.register(shutil.rmtree, folder, ignore_errors=True)
+    return folder
 
 
 def _run_process(order: dict[str, Any], folder: str, variables: dict[str, str]) -> None:
@@ -90,7 +108,8 @@ def answer(order: dict[str, Any]) -> None:
         file.write_bytes(marshal.dumps(found))
         os._exit(0)
 
-    ImportGuard(order["project"], end_with).install()
+    os.makedirs(order["overlay"], 0o700, exist_ok=True)  # Old temporary folders get cleaned up.
+    ImportGuard(order["project"], order["overlay"], end_with).install()
     try:
         for name in order["needed"]:
             import_module(name)

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from cluster_reconciler.actors.functions.modules import is_installed
+from cluster_reconciler.actors.functions.state.overlay import Overlay
 
 _STARTS = frozenset({"os.system", "os.exec", "os.posix_spawn", "subprocess.Popen"})
 _QUESTION = re.compile(
@@ -25,16 +26,18 @@ class ImportGuard:
 
     What `open` would write there is dropped.  Any other change is passed to `refuse` as a phrase,
     and that must end the process, since the module might catch an exception and compute other
-    values.  What C code does is not seen.
+    values.  What it creates in other ways goes to the folder `overlay`.  What C code does is not
+    seen.
     """
 
-    def __init__(self, project: str, refuse: Callable[[str], object]) -> None:
+    def __init__(self, project: str, overlay: str, refuse: Callable[[str], object]) -> None:
         self._project, self._refuse = project, refuse
         self._own_folder = os.path.join(os.getcwd(), "")
         self._current_folder = os.getcwd
         self._cache = os.path.realpath(os.path.expanduser("~/.cache")) + "/"
         self._made = [self._own_folder]
         """What this process has created, each with a final "/"."""
+        self._overlay = Overlay(overlay, self._may_write)
 
     def install(self) -> None:
         """Begin to guard."""
@@ -44,8 +47,11 @@ class ImportGuard:
             only_writes = not mode.startswith("r") and not options.get("opener")
             if only_writes and not self._may_write(self._path_of(file)):
                 file, mode = os.devnull, mode.replace("x", "w")
+            if not options.get("opener") and self._overlay.locate(file) != file:
+                options["opener"] = lambda path, flags: os.open(path, flags, 0o666)
             return original(file, mode, *others, **options)
 
+        self._overlay.install()
         builtins.open = io.open = guarded_open
         # A path such as `abspath("data")` must come out as it has in the script.
         os.getcwd = lambda: self._project
@@ -61,7 +67,8 @@ class ImportGuard:
             elif not isinstance(path, int):
                 self._lend(os.fsdecode(path))
         elif event == "os.mkdir" and not os.path.lexists(path := self._path_of(arguments[0])):
-            self._made.append(f"{path}/")
+            if not self._overlay.stands_for_folder(path):
+                self._made.append(f"{path}/")
         elif event in _CHANGES:
             self._protect(arguments[0])
         elif event == "os.rename":
@@ -73,7 +80,8 @@ class ImportGuard:
     def _path_of(self, given: Any) -> str:
         if isinstance(given, int):
             return self._own_folder
-        return os.path.realpath(os.path.join(self._current_folder(), os.fsdecode(given)))
+        path = os.path.realpath(os.path.join(self._current_folder(), os.fsdecode(given)))
+        return str(self._overlay.locate(path))
 
     def _is_own(self, path: str) -> bool:
         return f"{path}/".startswith(tuple(self._made))
