@@ -21,6 +21,10 @@ class Reads(Struct, frozen=True, gc=False):
     """The relative paths that the call may have wanted, and that its folder did not have."""
     lacking_variables: tuple[str, ...] = ()
     """The variables that the call has asked for, without getting the script's value."""
+    made: tuple[str, ...] = ()
+    """The paths that the call has created."""
+    names: dict[str, tuple[str, ...]] = {}
+    """The names in the listed folders that the call also adds to, with its own."""
 
 
 UNSEEN = Reads(unchecked=("files", "env", "libraries"))

@@ -3,12 +3,14 @@
 import os
 import sys
 from collections.abc import Collection, Iterator, Mapping
-from functools import lru_cache
+from functools import lru_cache, partial
+from pathlib import Path
 from typing import Any
 
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.functions.credentials import is_credential
+from cluster_reconciler.actors.functions.outcomes import reads_of
 from cluster_reconciler.actors.shapes.schema.group_keys import OUTPUTS_TO
 from cluster_reconciler.executors.node import call_reads
 from cluster_reconciler.executors.node.call import MODULES
@@ -21,6 +23,8 @@ from cluster_reconciler.messages.verdicts import Done, Stale
 
 _OF_THE_MACHINE = (*DEVICE_LIMITS, "TMPDIR", "PWD", "OLDPWD", "SHLVL", "_")
 """The variables that describe where a call runs, which never makes a result stale."""
+_HASH_SEED = "PYTHONHASHSEED"
+"""A call gets this by itself.  It is ignored here, since older results have noted it too."""
 _NEVER_DATA = ("/proc/", "/sys/", "/dev/")
 
 
@@ -41,6 +45,8 @@ class Surroundings:
         self._at_start = dict(os.environ)
         script = getattr(sys.modules["__main__"], "__file__", None)
         self._folders = [self._project, os.path.dirname(os.path.abspath(script or "notebook"))]
+        self._made: set[str] = set()
+        self._outputs_changed_at = 0
 
     def scope(self, arguments: Collection[str], named: Collection[str]) -> dict[str, Any]:
         """Tell a node's `Watcher` what to note.
@@ -81,7 +87,47 @@ class Surroundings:
             variables={name: _variable_now(name) for name in reads.variables},
             libraries={path: _version_now(path) for path in reads.libraries},
         )
-        return assess_reads(reads, now)
+        if _HASH_SEED in reads.variables:
+            now.variables[_HASH_SEED] = reads.variables[_HASH_SEED]
+        return assess_reads(reads, self._without_other_calls(reads, now))
+
+    def _without_other_calls(self, then: Reads, now: Reads) -> Reads:
+        """Undo in `now` what other calls have made in the folders that this call adds to as well.
+
+        For a call that only reads a folder, their files are data.
+        """
+        if now == then or not then.made:
+            return now
+        absolute = partial(os.path.join, self._project)
+        own = {*map(absolute, then.made)}
+        names = {absolute(folder): listed for folder, listed in then.names.items()}
+        shared = call_reads.folders_above(own) | names.keys()
+        made = self._made_by_calls()
+        files = dict(now.files)
+        for name, fingerprint in then.files.items():
+            path = absolute(name)
+            if fingerprint == ABSENT and path in made and os.path.dirname(path) in shared:
+                files[name] = ABSENT
+        listings = dict(now.listings)
+        for pattern, digest in then.listings.items():
+            folder, name = os.path.split(absolute(pattern))
+            if folder in names:
+                changed = {*names[folder]} ^ {*call_reads.names_in(folder)}
+                paths = {f"{folder}/{each}" for each in call_reads.names_like(changed, name[1:])}
+                if paths <= made and not paths & own:
+                    listings[pattern] = digest
+        return replace(now, files=files, listings=listings)
+
+    def _made_by_calls(self) -> set[str]:
+        """Return the paths that were created by the calls whose outputs are here."""
+        changed_at = os.stat(self._outputs).st_mtime_ns if os.path.isdir(self._outputs) else 0
+        if changed_at != self._outputs_changed_at:
+            self._outputs_changed_at = changed_at
+            outputs = Path(self._outputs)
+            for folder in (*outputs.glob("*"), *outputs.glob("earlier/*")):
+                made = reads_of(folder).made
+                self._made.update(os.path.join(self._project, path) for path in made)
+        return self._made
 
     def _file_now(self, name: str, then: str) -> str:
         """Return the old fingerprint if the file has the same content, and else another."""
@@ -111,7 +157,8 @@ class Surroundings:
         if files := sorted(p for p in beside if any(_is_in(top, p) for top in self._folders)):
             cause = f"a call has got your modules, but not {some(files)} beside them"
             yield f'{cause}; if it needs that, pass copy="."'
-        if names := [name for name in reads.lacking_variables if name in os.environ]:
+        lacking = (name for name in reads.lacking_variables if name != _HASH_SEED)
+        if names := [name for name in lacking if name in os.environ]:
             cause = f"a call has not got this script's value of {some(names)}"
             is_secret = _variable_now(names[0]) == SECRET
             value = f'"env:{names[0]}"' if is_secret else f'os.environ["{names[0]}"]'

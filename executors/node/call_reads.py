@@ -29,7 +29,7 @@ MIXED = "mixed"
 SECRET = "secret"  # noqa: S105 - a marker, which stands in place of the digest
 """The fingerprint of a credential, whose renewal changes no result."""
 
-_READ, _MAY_WRITE, _WRITTEN, _LISTED, _MADE = range(5)
+_READ, _MAY_WRITE, _WRITTEN, _LISTED, _MADE, _LINKED = range(6)
 """The ways in which a call uses a path."""
 _OTHER = False
 """What a forked worker reports as the state of a path that the caller cannot compare."""
@@ -79,11 +79,20 @@ def names_in(folder: str) -> list[str]:
         return []
 
 
-def digest_of_listing(names: Iterable[str], suffix: str) -> str:
-    """Return the digest of the visible names that have this suffix, or of all for "*"."""
+def names_like(names: Iterable[str], suffix: str) -> set[str]:
+    """Return the visible names that have this suffix, or all for "*"."""
     visible = (name for name in names if not name.startswith((".", "__pycache__")))
-    chosen = {name for name in visible if suffix in ("*", os.path.splitext(name)[1])}
-    return digest_of(ascii(sorted(chosen)).encode())
+    return {name for name in visible if suffix in ("*", os.path.splitext(name)[1])}
+
+
+def digest_of_listing(names: Iterable[str], suffix: str) -> str:
+    """Return the digest of the names that count for this suffix."""
+    return digest_of(ascii(sorted(names_like(names, suffix))).encode())
+
+
+def folders_above(paths: Iterable[str]) -> set[str]:
+    """Return the folders that contain any of these absolute paths, at any depth."""
+    return {path.rsplit("/", up)[0] for path in paths for up in range(1, path.count("/"))}
 
 
 def inode_of(path: str) -> int:
@@ -134,7 +143,9 @@ class Watcher:
             "os.mkdir": self._made,
             "os.remove": self._changed,
             "os.rename": self._renamed,
-            "sqlite3.connect": self._handed_over,
+            "os.link": self._linked,
+            "os.symlink": self._linked,
+            "sqlite3.connect": self._connected,
             "subprocess.Popen": self._started,
         }
         for path in scope["arguments"]:  # C code may open them, which Python does not report.
@@ -207,6 +218,12 @@ class Watcher:
     def _renamed(self, source: Any, target: Any, *_: object) -> None:
         self._note(source, _WRITTEN)
         self._note(target, _WRITTEN)
+
+    def _linked(self, _source: Any, target: Any, *_: object) -> None:
+        self._note(target, _LINKED)
+
+    def _connected(self, path: Any) -> None:
+        self._note(path, _MAY_WRITE if stamp_of(path) else _WRITTEN)
 
     def _handed_over(self, path: Any) -> None:
         if stamp_of(path):
@@ -358,6 +375,17 @@ class Watcher:
                 listings[f"{folder}/*{suffix}"] = digest_of_listing(then, suffix)
         return listings
 
+    def _names_beside(self, made: list[str]) -> dict[str, list[str]]:
+        """Return the names in the listed folders that the call adds to, and in those below them."""
+        listed = {path: names for (path, use), names in self._uses.items() if use == _LISTED}
+        tops = tuple(f"{top}/" for top in listed.keys() & folders_above(made))
+        own = _names_by_folder(filter(os.path.lexists, made))
+        return {
+            folder: [*names, *own.get(folder, ())]
+            for folder, names in listed.items()
+            if f"{folder}/".startswith(tops) and len(names) <= FILES_MAX
+        }
+
     # -- variables --------------------------------------------------------------------------------
 
     def _watch_variables(self) -> None:
@@ -449,6 +477,11 @@ class Watcher:
             self._uses.clear()
         written = {path for path, use in self._uses if use in (_WRITTEN, _MADE)}
         files = self._files(written)
+        made = [
+            path
+            for (path, use), before in self._uses.items()
+            if use != _READ and before == ABSENT and files.get(path) != ABSENT
+        ]
         if has_failed:  # Some libraries look for a file in a way that Python does not report.
             self._lacking_files.update(self._scope["relative"])
         # The call has found a file of such a name in another way, or has made it.
@@ -466,9 +499,11 @@ class Watcher:
             "unchecked": unchecked,
             "lacking_files": lacking_files,
             "lacking_variables": lacking_variables,
+            "made": [*self._in_project(dict.fromkeys(made))],
+            "names": self._in_project(self._names_beside(made)),
         }
 
-    def _in_project(self, by_path: dict[str, str]) -> dict[str, str]:
+    def _in_project(self, by_path: dict[str, Any]) -> dict[str, Any]:
         """Make the project's paths relative, so that they hold in a copy of it."""
         project = os.path.join(self._scope["project"], "")
         return {

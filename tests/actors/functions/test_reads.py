@@ -16,6 +16,7 @@ from cluster_reconciler.actors.functions.outcomes import read_outcome, reads_of
 from cluster_reconciler.actors.functions.surroundings import Surroundings
 from cluster_reconciler.actors.reports.staleness import reasons_text
 from cluster_reconciler.executors.node import call_reads
+from cluster_reconciler.messages.reads import Reads
 from cluster_reconciler.messages.verdicts import Done
 
 pytestmark = pytest.mark.process
@@ -408,3 +409,68 @@ def test_a_file_beside_a_module_that_another_machine_lacks_is_named_with_copy(pr
         project.call("def f(): open('.call-modules/data/a.csv')")
 
     assert 'not data/a.csv beside them; if it needs that, pass copy="."' in project.lacks()
+
+
+def fetched(project, name):
+    """Put the last call's outcome where a run keeps it, and return what the call has read."""
+    return reads_of(shutil.copytree(project.node, project.folder / "outputs" / name))
+
+
+@pytest.mark.parametrize(
+    ("body", "added"),
+    [
+        ("(RUNS / f'version_{len(os.listdir(RUNS))}').mkdir()", "mine"),
+        (
+            "[*RUNS.glob(f'{n}*.pt')], (RUNS / 'part').touch(), (RUNS / 'part').rename(file)",
+            "0a.pt",
+        ),
+        ("(RUNS / str(n)).mkdir(), [*RUNS.rglob('*.pt')], (RUNS / f'{n}/a.pt').touch()", "mine"),
+        ("[(RUNS / f'{other}.pt').exists() for other in range(4)], file.touch()", "3.pt"),
+        ("os.listdir(RUNS), sqlite3.connect(file), os.symlink(file, f'{file}.best')", "3.pt"),
+    ],
+)
+def test_what_other_calls_have_made_is_no_change_and_a_file_of_the_user_is(project, body, added):
+    Path("runs").mkdir()
+    surroundings = Surroundings({}, is_local=True)
+    reads = []
+    for n, name in enumerate(["f-0", "earlier/f-1-20260101-120000", "f-1"]):
+        project.call(f"RUNS = HERE / 'runs'\ndef f(n): file = RUNS / f'{{n}}.pt'; {body}", n)
+        reads.append(fetched(project, name))
+        assert {type(surroundings.verdict_on(each)) for each in reads} == {Done}
+
+    Path("runs", added).touch()
+
+    assert not isinstance(surroundings.verdict_on(reads[0]), Done)
+
+
+def test_a_call_that_only_reads_a_folder_is_stale_once_another_call_adds_to_it(project):
+    project.call("def f(): return [file.read_text() for file in HERE.glob('data/*.csv')]")
+    reads = fetched(project, "f-0")
+
+    project.call("def f(): (HERE / 'data/c.csv').touch()")
+    fetched(project, "f-1")
+
+    verdict = Surroundings({}, is_local=True).verdict_on(reads)
+    assert reasons_text(verdict.reasons) == "data/*.csv has changed"
+
+
+def test_a_call_is_stale_once_its_own_file_in_a_listed_folder_is_removed(project):
+    project.call("def f(): os.listdir(HERE / 'data'), (HERE / 'data/c.csv').touch()")
+    fetched(project, "f-0")
+
+    Path("data/c.csv").unlink()
+
+    assert project.why_stale() == "data/*.csv has changed"
+
+
+def test_the_hash_seed_is_neither_missed_nor_a_change(project, monkeypatch):
+    monkeypatch.setenv("PYTHONHASHSEED", "1")
+    of_older_release = Reads(
+        variables={"PYTHONHASHSEED": ""}, lacking_variables=("PYTHONHASHSEED",)
+    )
+    surroundings = Surroundings({}, is_local=True)
+
+    project.call("def f(): os.getenv('PYTHONHASHSEED')")
+
+    for reads in reads_of(project.node), of_older_release:
+        assert (surroundings.verdict_on(reads), [*surroundings.lacks_of(reads)]) == (Done(), [])
