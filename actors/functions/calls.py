@@ -14,8 +14,7 @@ A call has these members, which `call_files.py` stores:
     logging       the levels of the script's loggers
     counts        the number of pickles, and of their pieces
     piece-N       pickles that share one memo: the call's bulky parts, (function, args, kwargs),
-                  the state of the user's modules, the objects that they share with the call, and
-                  the definitions in all that by name
+                  the state of the user's modules, and the definitions in all that by name
 """
 
 # ruff: noqa: BLE001
@@ -52,9 +51,19 @@ from cluster_reconciler.actors.functions.modules import (
     is_installed,
     may_be_path,
 )
-from cluster_reconciler.actors.functions.pickling import Pickler, QuickDigests, pickled_in_pieces
+from cluster_reconciler.actors.functions.pickling import (
+    Pickler,
+    QuickDigests,
+    ReferringPickler,
+    pickled_in_pieces,
+)
 from cluster_reconciler.actors.functions.state.changes import ChangeFinder, ModuleState
-from cluster_reconciler.actors.functions.state.fingerprints import Fingerprinter, label_of
+from cluster_reconciler.actors.functions.state.fingerprints import (
+    Field,
+    Fingerprinter,
+    field_of,
+    label_of,
+)
 from cluster_reconciler.actors.functions.state.reach import Reach, Walks, words_in
 from cluster_reconciler.actors.functions.state.shared_objects import SharedObjects, shared_objects
 from cluster_reconciler.actors.functions.state.usage import Usage
@@ -150,6 +159,10 @@ class _Needs(Struct, frozen=True):
     """The user's functions that it can call by their names."""
 
     @property
+    def in_key(self) -> ModuleState:
+        return self.state.without(self.memory.collected)
+
+    @property
     def modules(self) -> list[Module]:
         return [*filter(None, self.reached.values())]
 
@@ -193,21 +206,26 @@ class Packer:
         whole = [*pickler.whole.values()]
         classes = _classes_by_name(whole)
         script = vars(sys.modules["__main__"]).copy()
-        pickler.dump(
+        writer = pickler
+        if needs.shared != SharedObjects():  # Only the first pickle has shown what is shared.
+            referring = functools.partial(ReferringPickler, needs.shared.references)
+            writer, pieces, pickles = pickled_in_pieces(sent, referring)
+            writer.dump((needs.state.values | needs.shared.values, needs.state.aliases))
+        writer.dump(
             (classes, {n: value for n, value in script.items() if id(value) in pickler.whole})
         )
         pieces.cut()
-        pickles += 3  # Those of the state, of the shared objects and of the definitions.
+        pickles += 2  # Those of the state and of the definitions.
 
         settings = _settings_of(needs.reached)
         why_no_key = hasher.doubt or needs.doubt
-        in_key = needs.state.without(needs.memory.collected)
-        key = self._key(digest, needs.state, needs, settings)
-        if why_no_key:
-            key = secrets.token_hex(10)
-        elif needs.memory.emptied and key not in self._earlier:  # 0.6.0 has counted collectors.
+        key = (
+            secrets.token_hex(10) if why_no_key else self._key(digest, needs.state, needs, settings)
+        )
+        # Version 0.6.0 has counted collectors, so its calls are found under the key above.
+        if needs.memory.emptied and not why_no_key and key not in self._earlier:
             digest = Hasher(pickler, needs.memory.emptied).digest(call)
-            key = self._key(digest, in_key, needs, settings)
+            key = self._key(digest, needs.in_key, needs, settings)
         sums = {setting: program.checksum(text) for setting, text in settings.items() if text}
         files = {module.path: module.content for module in needs.modules if module.path}
         members = {
@@ -227,7 +245,7 @@ class Packer:
             classes,
             unchecked=tuple(sorted(map(".".join, settings.keys() - sums.keys()))),
             warnings=tuple(self._warnings(call, pickler, needs)),
-            state=tuple(in_key.variables()),
+            state=tuple(needs.in_key.variables()),
         )
 
     def _add_state(self, call: _Parts, pickler: Pickler, hasher: Hasher) -> _Needs:
@@ -243,7 +261,7 @@ class Packer:
             if module := self._own.module(name):
                 modules[name] = module
         state = self._changes.state_of(variables, pickler.modules, modules, quick)
-        usage = Usage(reach)
+        usage = Usage(reach, call, pickler.whole)
         memory = working_memory(state, reach.values | variables, usage, modules)
         state = state.without(memory.flags)
         pickler.dump((state.values, state.aliases))
@@ -252,11 +270,8 @@ class Packer:
             _digest(hasher, [*state.values.values()])
             names = hasher.modules | pickler.modules | {field[0] for field in fields}
             reached, doubt = self._own.reached_from(names, hasher.texts)
-        literals = {p: value for p, value in reach.values.items() if p not in variables}
-        parts = state.parts | {f: value for f, value, _ in Fingerprinter().parts_of(literals)}
-        parts = {field: value for field, value in parts.items() if reached.get(field[0])}
-        shared = shared_objects(parts, state, usage, pickler, memory.emptied)
-        pickler.dump((shared.values, shared.nodes_own))
+        parts = _parts_on_node(reach, state, reached, memory)
+        shared = shared_objects(parts, state, usage, reach.unfollowed)
         return _Needs(reached, doubt, state, memory, shared, reach.functions)
 
     def _key(
@@ -272,7 +287,7 @@ class Packer:
         known = sorted(item for item in settings.items() if item[1])
         # A call without state must keep the key that earlier versions gave it.
         with_state: list[object] = [state.identity] if state.fields() else []
-        if needs.shared.may_change:
+        if needs.shared != SharedObjects():  # The results of earlier versions may be wrong.
             with_state.append("shared objects")
         parts = program.PYTHON, digest, sorted(versions.items()), known, *with_state
         return sha256(ascii(parts).encode()).hexdigest()[:20]
@@ -311,6 +326,19 @@ class Packer:
                 is_copied = self._copy and own.is_relative_to(self._copy)
                 places[str(sent)] = os.path.relpath(own, self._copy) if is_copied else str(own)
         return places
+
+
+def _parts_on_node(
+    reach: Reach, state: ModuleState, reached: Mapping[str, Module | None], memory: WorkingMemory
+) -> dict[Field, object]:
+    """Return the parts of the variables that the call reads in the modules which its node gets."""
+    literals = {p: value for p, value in reach.values.items() if field_of(p) not in state.parts}
+    parts = state.parts | {field: value for field, value, _ in Fingerprinter().parts_of(literals)}
+    return {
+        field: value
+        for field, value in parts.items()
+        if reached.get(field[0]) and id(value) not in memory.emptied
+    }
 
 
 def _digest(hasher: Hasher, value: object) -> bytes:

@@ -7,7 +7,7 @@ import gc
 import marshal
 import pickle
 from collections import ChainMap
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from hashlib import sha256
 from itertools import islice
 from pickle import PickleBuffer
@@ -83,6 +83,20 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         )
 
 
+class ReferringPickler(Pickler):
+    """Pickles the objects with certain ids as references, which the node resolves."""
+
+    def __init__(
+        self, references: Mapping[int, object], write: Callable[[memoryview], object]
+    ) -> None:
+        super().__init__(write)
+        self._references = references
+
+    def persistent_id(self, value: object) -> object:
+        """Return the reference for a value, or None to pickle the value itself."""
+        return self._references.get(id(value))
+
+
 class Pieces:
     """Collects pickles so that each large buffer in them, such as an array's, is one piece."""
 
@@ -108,21 +122,23 @@ class Pieces:
         self._small.clear()
 
 
-def pickled_in_pieces(call: object) -> tuple[Pickler, Pieces, int]:
+def pickled_in_pieces(
+    call: object, make: Callable[..., Pickler] = Pickler
+) -> tuple[Pickler, Pieces, int]:
     """Pickle a call, and return the pickler, the pieces so far and the number of pickles.
 
     The bytes of a long list depend on all that was pickled before it.  So if the call has such
     parts, each is pickled first and by itself, and comes out the same in all calls that share it.
     """
     pieces = Pieces()
-    pickler = Pickler(pieces.write)
+    pickler = make(pieces.write)
     pickler.dump(call)
     pieces.cut()
     if not pieces.is_bulky:
         return pickler, pieces, 1
     parts = sorted(_large_parts(call, set(pickler.memo.copy()), 6), key=lambda pair: -pair[0])
     pieces = Pieces()
-    pickler = Pickler(pieces.write)
+    pickler = make(pieces.write)
     for part in (*(part for _, part in parts), call):
         pickler.dump(part)
         pieces.cut()

@@ -35,5 +35,5 @@ def _aliases() -> Iterator[str]:
     """Yield the links to this Python and its copies.  Other folders are other environments."""
     for path in Path(sys.executable).parent.glob("python*"):
         with suppress(OSError):  # A link may be broken.
-            if filecmp.cmp(path, sys.executable):
+            if filecmp.cmp(path, sys.executable, shallow=False):
                 yield shlex.quote(str(path))

@@ -1,6 +1,7 @@
 """Compares what a call has read with the files, variables and libraries of the script."""
 
 import os
+import re
 import sys
 from collections.abc import Collection, Iterator, Mapping
 from functools import lru_cache, partial
@@ -114,7 +115,7 @@ class Surroundings:
             if folder in names:
                 changed = {*names[folder]} ^ {*call_reads.names_in(folder)}
                 paths = {f"{folder}/{each}" for each in call_reads.names_like(changed, name[1:])}
-                if paths <= made and not paths & own:
+                if paths.isdisjoint(own) and _are_numbered_like(paths - made, own):
                     listings[pattern] = digest
         return replace(now, files=files, listings=listings)
 
@@ -163,6 +164,16 @@ class Surroundings:
             is_secret = _variable_now(names[0]) == SECRET
             value = f'"env:{names[0]}"' if is_secret else f'os.environ["{names[0]}"]'
             yield f'{cause}; pass env={{"{names[0]}": {value}}}'
+
+
+def _are_numbered_like(paths: set[str], own: set[str]) -> bool:
+    """Return whether all paths are folders that differ from a call's own only in their numbers.
+
+    A call that still runs, or was killed, has not reported its `version_3`.
+    """
+    without_numbers = partial(re.sub, r"\d+", "")
+    patterns = {*map(without_numbers, own)}
+    return all(os.path.isdir(path) and without_numbers(path) in patterns for path in paths)
 
 
 def _may_hold_data(root: str) -> bool:

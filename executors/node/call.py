@@ -157,6 +157,9 @@ class _Unpickler(pickle.Unpickler):
             return types.FunctionType(self.helpers[module, name], scope)
         return super().find_class(module, name)
 
+    def persistent_load(self, field: tuple[str, ...]) -> Any:
+        return __import__("call_state").imported(field)
+
 
 class _Interruption:
     """Turns SIGTERM into a KeyboardInterrupt, so that a function unwinds as after Ctrl-C.
@@ -329,9 +332,9 @@ def _load(read: Callable[[str], bytes]) -> tuple[Any, dict[str, type], dict[str,
     unpickler = _Unpickler(io.BytesIO(b"".join(read(f"piece-{n}") for n in range(pieces))))
     unpickler.helpers = marshal.loads(read("helpers"))
     own = {"__file__": os.path.dirname(os.path.abspath(__file__)), "__spec__": None}
-    *_, call, state, shared, (classes, of_script) = [unpickler.load() for _ in range(pickles)]
-    if any(state) or any(shared):
-        __import__("call_state").apply(*state, *shared)
+    *_, call, state, (classes, of_script) = [unpickler.load() for _ in range(pickles)]
+    if any(state):
+        __import__("call_state").apply(*state)
     return call, classes, {**of_script, **own}
 
 

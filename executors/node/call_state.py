@@ -18,35 +18,20 @@ ATTRIBUTE, ITEM, INDEX = ".", "[", "#"
 """A field is a module's name and the steps from there.  Each step begins with one of these."""
 
 
-def apply(
-    values: dict[tuple[str, ...], Any],
-    aliases: dict[tuple[str, ...], Any],
-    shared: dict[tuple[str, ...], Any],
-    nodes_own: list[tuple[str, ...]],
-) -> None:
-    """Set the fields in `values`, and let each field in `aliases` refer to another.
-
-    Then put the call's `shared` objects in their places, with this node's values of `nodes_own`.
-    """
-    for module, *_ in (*values, *aliases, *aliases.values(), *shared):
+def apply(values: dict[tuple[str, ...], Any], aliases: dict[tuple[str, ...], Any]) -> None:
+    """Set the fields in `values`, and let each field in `aliases` refer to another."""
+    for module, *_ in (*values, *aliases, *aliases.values()):
         __import__(module)  # Each import must see the other modules as they were at first.
     for field, value in values.items():
         _set(field, value)
     for field, other in aliases.items():
         _set(field, _get(other))
-    # This node's import may have made other fields than the script's.
-    own = {field: _get(field) for field in nodes_own if _has(field)}
-    for field, value in (*shared.items(), *own.items()):
-        if _has(field):
-            _set(field, value)
 
 
-def _has(field: tuple[str, ...]) -> bool:
-    try:
-        _get(field)
-    except (LookupError, AttributeError, TypeError):
-        return False
-    return True
+def imported(field: tuple[str, ...]) -> Any:
+    """Import a field's module, and return the field's object."""
+    __import__(field[0])
+    return _get(field)
 
 
 def _get(field: tuple[str, ...]) -> Any:

@@ -126,7 +126,8 @@ class ChangeFinder:
     ) -> _Fingerprints:
         """Return the fingerprints of the variables after a fresh import."""
         if edited := [module.path for module in modules.values() if module.is_newer_than_import]:
-            raise NoFreshImport(f"{some(edited)} was edited after its import and not reloaded")
+            why = "was edited after its import and not reloaded with importlib.reload"
+            raise NoFreshImport(f"{some(edited)} {why}")
         question = is_second, order, *sorted(module.digest for module in modules.values())
         if question not in self._imports:
             if edited := [module.path for module in modules.values() if has_other_content(module)]:

@@ -1,14 +1,15 @@
 """Reads from the source of the user's functions what they do with the names that they mention."""
 
 import ast
+import dis
 import linecache
-import warnings
 from collections.abc import Iterator
 from enum import Enum, auto
 from functools import lru_cache
 from types import CodeType
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from cluster_reconciler.actors.functions.keys import names_in
 from cluster_reconciler.actors.functions.state.reach import words_in
@@ -40,6 +41,24 @@ class Mention(Struct, frozen=True):
     """The number of the function's outermost statement that has the expression."""
     adds_to: tuple[str, ...] = ()
     """The path to which the expression's own statement adds, if that is all it does."""
+    alias: tuple[str, ...] = ()
+    """The path to which the expression is assigned."""
+    argument_of: tuple[str, int | str] | None = None
+    """The name of the function that gets the expression, and its position or keyword."""
+
+
+class Assignment(Struct, frozen=True):
+    """One target of an assignment in a file."""
+
+    path: tuple[str, ...]
+    value: ast.expr
+    is_setting: bool
+    """Whether it assigns an argument, or is made without a look at the old value."""
+
+    def may_give(self, value: object) -> bool:
+        """Return whether a variable can have got this value here."""
+        options = self.value.elts if isinstance(self.value, ast.Tuple) else [self.value]
+        return any(not isinstance(each, ast.Constant) or each.value == value for each in options)
 
 
 @lru_cache(maxsize=4096)
@@ -47,12 +66,15 @@ def mentions_in(code: CodeType) -> tuple[Mention, ...]:
     """Return what a function mentions.  Names that its source does not show count as read."""
     mentions: list[Mention] = []
     for function in _functions_in(source_of(code.co_filename)):
-        first_line = min(n.lineno for n in (function, *getattr(function, "decorator_list", ())))
+        decorators = getattr(function, "decorator_list", ())
+        first_line = decorators[0].lineno if decorators else function.lineno
         name = getattr(function, "name", "<lambda>")
         if first_line == code.co_firstlineno and name == code.co_name:
             body = function.body if isinstance(function.body, list) else [function.body]
             for number, statement in enumerate(body):
                 mentions += _mentions(statement, number)
+    if not mentions and _changes_objects(code):  # There is no source, as after `python -c`.
+        mentions += (Mention((name, COMPUTED), Use.COMMAND) for name in names_in(code)[0])
     shown = {name for mention in mentions for name in mention.path}
     mentions += (Mention((name,)) for name in names_in(code)[0] - shown)
     mentions += (Mention((COMPUTED, word)) for word in words_in(code) - shown)
@@ -60,22 +82,36 @@ def mentions_in(code: CodeType) -> tuple[Mention, ...]:
 
 
 @lru_cache(maxsize=1024)
-def set_in(source: str | bytes) -> frozenset[tuple[str, ...]]:
-    """Return the paths that a file assigns as a setter does, and not as a function's own memory.
+def assignments_in(source: str | bytes) -> list[Assignment]:
+    """Return the assignments in a file's functions, and those to attributes outside them."""
+    found: list[Assignment] = []
+    waiting: list[ast.AST] = [_parsed(source)]
+    for node in waiting:  # The list grows meanwhile.
+        if isinstance(node, _Function):
+            found += _assignments_of(node)
+        else:
+            attributes = (pair for pair in _assigned(node) if len(pair[0]) > 1)
+            found += (Assignment(path, value, is_setting=True) for path, value in attributes)
+            waiting += ast.iter_child_nodes(node)
+    return found
 
-    A setter assigns its argument, or does not look at the old value.  Clearing is no setting.
-    """
-    paths = {path for path, _ in _assignments(_parsed(source)) if len(path) > 1}
-    set_by_functions = set()
-    for function in _functions_in(source):
-        parameters = {each.arg for each in ast.walk(function.args) if isinstance(each, ast.arg)}
-        read = {mention.path for mention in _mentions(function, 0) if mention.use is Use.READ}
-        for path, value in _assignments(function):
-            paths.discard(path)
-            sources = {mention.path[0] for mention in _mentions(value, 0)} - {"cls"}
-            if path not in read or sources & parameters:
-                set_by_functions.add(path)
-    return frozenset(paths | set_by_functions)
+
+def _assignments_of(function: _Function) -> Iterator[Assignment]:
+    read = {mention.path for mention in _mentions(function, 0) if mention.use is Use.READ}
+    parameters = {each.arg for each in ast.walk(function) if isinstance(each, ast.arg)} - {"cls"}
+    for node in ast.walk(function):
+        for path, value in _assigned(node):
+            is_argument = any(each.path[0] in parameters for each in _mentions(value, 0))
+            yield Assignment(path, value, is_setting=is_argument or path not in read)
+
+
+def _assigned(node: ast.AST) -> list[tuple[tuple[str, ...], ast.expr]]:
+    """Return each path that a statement assigns, with the expression that its value comes from."""
+    if isinstance(node, ast.AugAssign):
+        return [(_split(node.target)[0], node.target)]
+    if isinstance(node, ast.Assign):
+        return [(each.path, node.value) for each in _mentions(node, 0) if each.use is Use.ASSIGN]
+    return []
 
 
 def source_of(file: str) -> str:
@@ -84,10 +120,15 @@ def source_of(file: str) -> str:
     return "".join(linecache.getlines(file))
 
 
+def _changes_objects(code: CodeType) -> bool:
+    if not _CHANGERS.isdisjoint(code.co_names) or "setattr" in code.co_names:
+        return True
+    return any(each.opname in ("STORE_ATTR", "STORE_SUBSCR") for each in dis.get_instructions(code))
+
+
 def _parsed(source: str | bytes) -> ast.Module:
     try:
-        with warnings.catch_warnings(action="ignore"):  # Python has shown them at the import.
-            return ast.parse(source)
+        return ast.parse(source)
     except (SyntaxError, ValueError, RecursionError):
         return ast.parse("")
 
@@ -97,25 +138,39 @@ def _functions_in(source: str | bytes) -> list[_Function]:
     return [node for node in ast.walk(_parsed(source)) if isinstance(node, _Function)]
 
 
-def _assignments(tree: ast.AST) -> Iterator[tuple[tuple[str, ...], ast.expr]]:
-    """Yield each assigned path with its value, unless that consists of None, False and 0."""
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Assign):
-            values = node.value.elts if isinstance(node.value, ast.Tuple) else [node.value]
-            if not all(isinstance(each, ast.Constant) and not each.value for each in values):
-                yield from ((m.path, node.value) for m in _mentions(node, 0) if m.use is Use.ASSIGN)
-
-
 def _mentions(tree: ast.AST, statement: int) -> Iterator[Mention]:
-    waiting: list[tuple[ast.AST, ast.AST | None, tuple[str, ...]]] = [(tree, None, ())]
-    for node, parent, outer_target in waiting:  # The list grows meanwhile.
-        adds_to = outer_target or _target_of_addition(node)
+    parents = {child: node for node in ast.walk(tree) for child in ast.iter_child_nodes(node)}
+    waiting: list[tuple[ast.AST, tuple[str, ...]]] = [(tree, ())]
+    for node, outer_target in waiting:  # The list grows meanwhile.
+        parent = parents.get(node)
         path, inner = _split(node)
-        waiting += ((child, node, adds_to) for child in inner)
-        if path != (COMPUTED,):
-            yield Mention(path, _use_of(node, parent, path), statement, adds_to)
-            if isinstance(parent, ast.AugAssign):
-                yield Mention(path, Use.READ, statement, adds_to)
+        use = _use_of(node, parent, path)
+        adds_to = outer_target or _target_of_addition(node)
+        if isinstance(node, ast.Call) and not _is_part_of_addition(path, adds_to):
+            adds_to = ()  # `X["loss"] = train(X["rate"])` does more than add.
+        waiting += ((child, adds_to) for child in inner)
+        if path == (COMPUTED,):
+            continue
+        mention = Mention(path, use, statement, adds_to)
+        yield mention if isinstance(node, ast.Call) else _with_receiver(mention, node, parents)
+        if isinstance(parent, ast.AugAssign):
+            yield replace(mention, use=Use.READ)
+
+
+def _is_part_of_addition(called: tuple[str, ...], target: tuple[str, ...]) -> bool:
+    return called[:1] == target[:1] and called[-1] in (*_ADDERS, "get")
+
+
+def _with_receiver(mention: Mention, node: ast.AST, parents: dict[ast.AST, ast.AST]) -> Mention:
+    """Note in a mention which other name gets its object."""
+    match parents.get(node):
+        case ast.Assign([target], value) if value is node:
+            return replace(mention, alias=_split(target)[0])
+        case ast.Call(function, arguments) if isinstance(node, ast.expr) and node in arguments:
+            return replace(mention, argument_of=(_split(function)[0][-1], arguments.index(node)))
+        case ast.keyword(str(name)) as keyword:
+            return replace(mention, argument_of=(_split(parents[keyword])[0][-1], name))
+    return mention
 
 
 def _split(node: ast.AST) -> tuple[tuple[str, ...], list[ast.AST]]:
@@ -126,18 +181,22 @@ def _split(node: ast.AST) -> tuple[tuple[str, ...], list[ast.AST]]:
         match node:
             case ast.Name(name):
                 return (name, *reversed(steps)), inner
-            case ast.Attribute(node, step) | ast.Subscript(node, ast.Constant(str(step))):
+            case ast.Attribute(owner, step) | ast.Subscript(owner, ast.Constant(str(step))):
                 steps.append(step)
-            case ast.Subscript(node, key):
+            case ast.Subscript(owner, key):
                 steps.append(COMPUTED)
                 inner.append(key)
-            case ast.Call(ast.Name("setattr" | "vars"), [node, *others]):
+            case ast.Call(ast.Name("setattr" | "vars"), [owner, *others]):
                 steps.append(COMPUTED)
                 inner += others
-            case ast.Call(node, arguments, keywords):
+            case ast.Call(ast.Attribute(_, "update"), [owner, key, value]):  # That of OmegaConf.
+                steps.append("update")
+                inner += key, value
+            case ast.Call(owner, arguments, keywords):
                 inner += (*arguments, *keywords)
             case _:
                 return (COMPUTED, *reversed(steps)), [*inner, *ast.iter_child_nodes(node)]
+        node = owner
 
 
 def _use_of(node: ast.AST, parent: ast.AST | None, path: tuple[str, ...]) -> Use:

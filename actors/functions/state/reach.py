@@ -211,7 +211,8 @@ class Reach:
         elif is_special and value.__globals__.get("__name__") != "__main__":  # type: ignore[union-attr]
             return  # A library has generated this method.
         elif not (issubclass(type(value), _WITHOUT_STATE) or self._is_as_written(place, value)):
-            self.values[place] = self._variables[place] = value
+            self._variables[place] = value
+            self.values[place] = value
         elif ".".join(place[1:]) in module.constants:
             self.values[place] = value
 

@@ -1,84 +1,73 @@
 """Keeps an object whole that is both a part of a call and a variable of the user's modules.
 
 After `from config import cfg`, a function of the script is pickled with a copy of `cfg`, while the
-node's import makes another.  So the node binds the modules' variables to the copy.
+node's import makes another.  If the call writes either, its pickle refers to the node's instead.
+An object that is only read stays two, so that the script's code has the script's paths in it, and
+the modules' code has the node's device.
 """
 
-from collections.abc import Collection, Container, Mapping
+from collections.abc import Container, Mapping
 
 from msgspec import Struct
 
 from cluster_reconciler.actors.functions.generators import is_generator
-from cluster_reconciler.actors.functions.pickling import Pickler
 from cluster_reconciler.actors.functions.state.changes import ModuleState
 from cluster_reconciler.actors.functions.state.fingerprints import Field, is_mutable, is_within
-from cluster_reconciler.actors.functions.state.mentions import COMPUTED, Use
 from cluster_reconciler.actors.functions.state.usage import Usage
 
 
 class SharedObjects(Struct, frozen=True):
-    """The objects that a call's pickle has in common with the user's modules."""
+    """The objects that a call has in common with the user's modules, and that it may write."""
 
+    references: dict[int, Field] = {}
+    """The field where the node has each object, by the object's id here."""
     values: dict[Field, object] = {}
-    nodes_own: list[Field] = []
-    """The fields in them that keep the value of the node's import, such as `cfg.device`."""
-    may_change: bool = False
-    """Whether the call may write one.  Releases that made two objects may then have been wrong."""
+    """The fields that get the script's values, although the script may not have changed them."""
 
 
 def shared_objects(
-    parts: Mapping[Field, object],
-    state: ModuleState,
-    usage: Usage,
-    pickler: Pickler,
-    collectors: Container[int],
+    parts: Mapping[Field, object], state: ModuleState, usage: Usage, unfollowed: Container[str]
 ) -> SharedObjects:
     """Find the shared objects among these parts of variables.
 
-    `pickler` has pickled the call and its state.  `collectors` are the ids of the containers that
-    the call never reads.
+    `unfollowed` has the words of the modules that only the node will import.
     """
-    imported = {
-        field: value
-        for field, value in parts.items()
-        if is_mutable(value) and not (is_generator(value) or id(value) in collectors)
-        if not is_within(state.aliases.get(field, field), state.values)
-    }
-    pickled = pickler.memo.copy() if imported else {}
-    shared = {field: value for field, value in imported.items() if id(value) in pickled}
-    if not shared:
-        return SharedObjects()
-    holders = {id(parts[f[:end]]) for f in shared for end in range(len(f) + 1) if f[:end] in parts}
-    accesses = [access for access in usage.accesses if id(access.value) in holders]
-    of_script = [
-        a for a in accesses if id(a.function) in pickler.whole and a.place[1:] == a.mention.path[:1]
-    ]
-
-    # A field that only the modules' code names is treated like a variable of theirs.
-    names = {step for access in accesses for step in access.steps}
-    names -= {step for access in of_script for step in access.steps}
-    inner = [field for field in parts if is_within(field[:-1], shared)]
-    scripts_own = state.fields() | state.varying
-    nodes_own = [
-        field
-        for field in inner
-        if field[-1][1:] in names and field in state.imported and field not in shared
-        if not is_within(field, scripts_own)
-    ]
-
-    is_written = any(access.mention.use is not Use.READ for access in accesses)
-    is_written = is_written or _may_be_written_elsewhere(usage, inner)
-    outermost = {f: value for f, value in shared.items() if not is_within(f[:-1], shared)}
-    return SharedObjects(outermost, nodes_own, may_change=is_written)
+    shared = SharedObjects()
+    copies = {id(access.value) for access in usage.accesses if access.is_to_copy}
+    for field, value in parts.items():
+        if id(value) not in copies or not is_mutable(value) or is_generator(value):
+            continue
+        if is_within(state.aliases.get(field, field), state.values):
+            continue  # The state has the same copy as the call.
+        inner = {each: part for each, part in parts.items() if is_within(each, [field])}
+        outer = [part for each, part in parts.items() if is_within(field, [each])]
+        related = {id(part) for part in (*inner.values(), *outer) if is_mutable(part)}
+        accesses = [each for each in usage.accesses if id(each.value) in related]
+        of_modules = [each for each in accesses if not each.is_to_copy]
+        is_used_by_modules = of_modules or field[1][1:] in unfollowed
+        if is_used_by_modules and any(each.steps and usage.may_write(each) for each in accesses):
+            of_script = {step for each in accesses for step in each.steps}
+            of_script -= {step for each in of_modules for step in each.steps}
+            _add(shared, inner, of_script, state)
+    return shared
 
 
-def _may_be_written_elsewhere(usage: Usage, fields: Collection[Field]) -> bool:
-    """Return whether a function writes a field with one of these names into an argument."""
-    names = {COMPUTED, "update", *(field[-1][1:] for field in fields)}
-    for access in usage.through_local_names():
-        code = access.function.__code__
-        root = access.mention.path[0]
-        is_argument = root in code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
-        if is_argument and root != "self" and access.steps[-1] in names:
-            return True
-    return False
+def _add(
+    shared: SharedObjects,
+    parts: Mapping[Field, object],
+    of_script: Container[str],
+    state: ModuleState,
+) -> None:
+    """Add the parts of one object.  Only the script's code uses the names `of_script`."""
+    sent = state.fields()
+    for field, part in parts.items():
+        if is_within(field, sent) or is_within(field, shared.values):
+            continue
+        was_not_compared = field in state.parts and not state.imported
+        is_alias_of_copy = is_mutable(part) and id(part) in map(id, shared.values.values())
+        if was_not_compared or is_alias_of_copy or field in state.varying:
+            shared.values[field] = part
+        elif is_mutable(part):
+            shared.references.setdefault(id(part), field)
+        elif field[-1][1:] in of_script:
+            shared.values[field] = part

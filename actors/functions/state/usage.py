@@ -1,33 +1,43 @@
 """Tells how the functions that a call reaches use the variables of the user's modules.
 
-The answers come from the source, so a change through a local name or by a library may be missed.
+The answers come from the source, which is followed through assignments and arguments.  A change
+that a library makes, or that goes through a returned value, may be missed.
 """
 
+import gc
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Iterator
+from collections.abc import Container, Iterator, Mapping, Sequence
+from functools import partial
 from types import FunctionType, ModuleType
 from typing import Any
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from cluster_reconciler.actors.functions.keys import names_in
+from cluster_reconciler.actors.functions.state.fingerprints import is_mutable
 from cluster_reconciler.actors.functions.state.mentions import COMPUTED, Mention, Use, mentions_in
 from cluster_reconciler.actors.functions.state.reach import Place, Reach, value_at
 
 _CONTAINERS = list, dict, set, deque, defaultdict, OrderedDict, Counter
+_Receiver = tuple[FunctionType, tuple[str, ...]]
+"""A function, and the local path under which it has an object."""
 
 
 class Access(Struct, frozen=True):
     """A mention, with the variable that it leads through."""
 
-    function: FunctionType
+    function: Any
+    """The function that has the mention."""
     mention: Mention
     place: Place
     """The variable, or () if the mention begins with a local name."""
     value: object
     steps: tuple[str, ...]
     """The rest of the mention's path, after the variable or the local name."""
+    is_to_copy: bool = False
+    """Whether the object comes from the call's pickle, and not from the node's import."""
 
     @property
     def writes(self) -> bool:
@@ -44,18 +54,61 @@ class Access(Struct, frozen=True):
 class Usage:
     """Answers questions about the accesses of one call's functions."""
 
-    def __init__(self, reach: Reach) -> None:
+    def __init__(self, reach: Reach, call: Sequence[Any], whole: Container[int]) -> None:
+        """Read the functions of a call, of which those with the ids `whole` are sent with code."""
         self._reach = reach
-        self._by_function = {function: [*_accesses(function)] for function in reach.functions}
+        self._by_function = {f: [*_accesses(f, id(f) in whole)] for f in reach.functions}
+        self.by_name: dict[str, list[FunctionType]] = {}
+        """The functions by the names that call them.  A class's name stands for its `__init__`."""
+        for function in reach.functions:
+            name = function.__code__.co_qualname.removesuffix(".__init__").rpartition(".")[2]
+            self.by_name.setdefault(name, []).append(function)
         self.accesses = [access for each in self._by_function.values() for access in each]
+        self.accesses += _arguments(*call)
+        self.accesses = self._with_indirect(self.accesses)
+
+    def _with_indirect(self, direct: list[Access]) -> list[Access]:
+        """Add the accesses to the same objects under other names, such as parameters."""
+        accesses = [*direct]
+        followed = set()
+        for access in accesses:  # The list grows meanwhile.
+            for (function, local), steps in self._receivers(access):
+                way = function, local, id(access.value), steps[:1], access.is_to_copy
+                if way in followed:
+                    continue
+                followed.add(way)
+                for mention in mentions_in(function.__code__):
+                    rest = mention.path[len(local) :]
+                    if mention.path[: len(local)] == local and (rest or mention.use is Use.READ):
+                        there = replace(access, function=function, mention=mention)
+                        accesses.append(replace(there, steps=steps + rest))
+        return accesses
+
+    def _receivers(self, access: Access) -> Iterator[tuple[_Receiver, tuple[str, ...]]]:
+        """Yield where an access hands its object or a part of it, with the steps to that part."""
+        mention = access.mention
+        if not is_mutable(access.value):
+            return
+        if mention.alias[:1] == ("self",):
+            methods = (f for f in self._by_function if _owner(f) == _owner(access.function))
+            yield from (((method, mention.alias), access.steps) for method in methods)
+        elif mention.alias:
+            yield (access.function, mention.alias), access.steps
+        elif mention.argument_of:
+            name, position = mention.argument_of
+            for function in self.by_name.get(name, ()):
+                yield (function, (_parameter(function, position),)), access.steps
+        if access.steps:
+            for method in self.by_name.get(access.steps[-1], ()):
+                yield (method, ("self",)), access.steps[:-1]
 
     def collectors(self) -> dict[int, Any]:
-        """Return by their ids the filled containers to which the call only adds, as to timings."""
+        """Return by their ids the containers to which the call only adds, as to timings."""
         added = {id(a.value): a.value for a in self.accesses if a.place and a.only_adds}
         return {
             key: value
             for key, value in added.items()
-            if type(value) in _CONTAINERS and value and not self._may_read(value)
+            if type(value) in _CONTAINERS and not self._may_read(value)
         }
 
     def _may_read(self, container: object) -> bool:
@@ -65,7 +118,8 @@ class Usage:
         places = {place for place, value in self._reach.values.items() if value is container}
         places.update(access.place for access in own)
         names = {place[-1] for place in places}
-        if names & self._reach.unfollowed or any(names & {*a.steps} for a in self.accesses):
+        looked_up = self._reach.unfollowed.union(*(access.steps for access in self.accesses))
+        if not names.isdisjoint(looked_up):
             return True
         return any(self._may_search(place[:-1]) for place in places)
 
@@ -87,37 +141,75 @@ class Usage:
         for accesses in self._by_function.values():
             own = [access.mention for access in accesses if access.place == flag]
             if {Use.READ, Use.ASSIGN} <= {mention.use for mention in own}:
-                first = min(mention.statement for mention in own)
-                is_one_statement = all(mention.statement == first for mention in own)
-                guarded += (
-                    a for a in accesses if a.mention.statement == first or not is_one_statement
-                )
-        uncalled: dict[str, list[Access]] = defaultdict(list)
-        for function, accesses in self._by_function.items():
-            uncalled[function.__name__] += accesses
+                statements = {mention.statement for mention in own}
+                if len(statements) == 1:
+                    guarded += (each for each in accesses if each.mention.statement in statements)
+                else:
+                    guarded += accesses
+        uncalled = dict(self.by_name)
         for access in guarded:  # The list grows meanwhile.
-            guarded += uncalled.pop(access.mention.path[-1], ())
-        return guarded
+            for function in uncalled.pop(access.mention.path[-1], ()):
+                guarded += self._by_function[function]
+        return self._with_indirect(guarded)
 
-    def through_local_names(self) -> Iterator[Access]:
-        """Yield the accesses that write into an object which the function may have been handed."""
-        for access in self.accesses:
-            is_own_field = access.mention.path[0] == "self" and len(access.steps) == 1
-            is_construction = is_own_field and access.function.__name__.endswith("_init__")
-            if access.writes and access.steps and not (access.place or is_construction):
-                yield access
+    def may_write(self, access: Access) -> bool:
+        """Return whether an access writes, or has a library act on the object for an effect."""
+        mention = access.mention
+        if mention.use is Use.COMMAND:  # As in `cfg.merge_from_list(options)`.
+            return len(access.steps) == 1 and access.steps[0] not in self.by_name
+        return access.writes
 
 
-def _accesses(function: FunctionType) -> Iterator[Access]:
+def _owner(function: FunctionType) -> list[str]:
+    return function.__code__.co_qualname.split(".")[:-1]
+
+
+def _parameter(function: FunctionType, position: int | str) -> str:
+    """Return the name of the parameter that takes an argument, or "" if it has none of its own."""
+    if isinstance(position, str):
+        return position
+    code = function.__code__
+    names = [name for name in code.co_varnames[: code.co_argcount] if name not in ("self", "cls")]
+    return names[position] if position < len(names) else ""
+
+
+def _arguments(
+    function: object, args: Sequence[object], kwargs: Mapping[str, object]
+) -> Iterator[Access]:
+    """Yield an access for each argument that `submit` hands to a function."""
+    if isinstance(function, partial):
+        yield from _arguments(
+            function.func, (*function.args, *args), {**function.keywords, **kwargs}
+        )
+    elif isinstance(function, FunctionType):
+        given: list[tuple[int | str, object]] = [*enumerate(args), *kwargs.items()]
+        for position, value in given:
+            mention = Mention((COMPUTED,), argument_of=(function.__name__, position))
+            yield Access(function, mention, (), value, (), is_to_copy=True)
+
+
+def _bound_values(function: FunctionType) -> dict[str, object]:
+    """Return a function's defaults and closure by their local names."""
+    code = function.__code__
+    parameters = reversed(code.co_varnames[: code.co_argcount])
+    values = dict(zip(parameters, reversed(function.__defaults__ or ()), strict=False))
+    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+        values |= zip([name], gc.get_referents(cell), strict=False)  # A cell may be empty.
+    return values | (function.__kwdefaults__ or {})
+
+
+def _accesses(function: FunctionType, is_whole: bool) -> Iterator[Access]:
+    """Yield what a function mentions, each resolved as far as modules and classes lead."""
     home = str(function.__globals__.get("__name__"))
     names, imports = names_in(function.__code__)
+    bound = _bound_values(function)
     roots: dict[str, Place] = {}
     for module, imported in imports:
         top = module.partition(".")[0]
         roots |= {name: (module, name) for name in imported}
         if not imported:
             roots[top] = (top,)
-    if owner := function.__code__.co_qualname.split(".")[:-1]:
+    if owner := _owner(function):
         roots["cls"] = home, *owner
     for mention in mentions_in(function.__code__):
         root, *steps = mention.path
@@ -126,11 +218,13 @@ def _accesses(function: FunctionType) -> Iterator[Access]:
             value = function.__globals__.get(root, NotImplemented)
         else:
             place = roots.get(root, ())
-            value = value_at(place) if place else NotImplemented
+            value = value_at(place) if place else bound.get(root, NotImplemented)
+        is_to_copy = is_whole and (root in names or root in bound)
         while steps and (scope := _scope_of(value)):
             place = *scope, steps.pop(0)
             value = value_at(place)
-        yield Access(function, mention, place, value, tuple(steps))
+            is_to_copy = scope[0] == "__main__"
+        yield Access(function, mention, place, value, tuple(steps), is_to_copy)
 
 
 def _scope_of(value: Any) -> Place:  # noqa: ANN401

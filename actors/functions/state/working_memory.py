@@ -11,7 +11,8 @@ Nothing tells the two apart for sure, so a warning names all but collectors.  Th
 
 import copy
 import sys
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
+from itertools import takewhile
 from typing import Any
 
 from msgspec import Struct
@@ -26,7 +27,12 @@ from cluster_reconciler.actors.functions.state.fingerprints import (
     is_within,
     label_of,
 )
-from cluster_reconciler.actors.functions.state.mentions import Use, set_in, source_of
+from cluster_reconciler.actors.functions.state.mentions import (
+    COMPUTED,
+    Use,
+    assignments_in,
+    source_of,
+)
 from cluster_reconciler.actors.functions.state.reach import Place
 from cluster_reconciler.actors.functions.state.usage import Access, Usage
 from cluster_reconciler.executors.text import some
@@ -53,27 +59,27 @@ def working_memory(
     emptied = {}
     collectors: set[Field] = set()
     for key, container in usage.collectors().items():
-        own = [field_of(place) for place, value in variables.items() if value is container]
+        names = [field_of(place) for place, value in variables.items() if value is container]
         empty = _empty_like(container)
-        was_empty = not own or state.imported.get(own[0]) == fingerprint_of(empty)
-        lends_a_part = any(is_within(other[:-1], own) for other in state.aliases.values())
-        if was_empty and not lends_a_part:
-            emptied[key] = empty
-            collectors.update(own)
+        if names and state.imported.get(names[0]) != fingerprint_of(empty):
+            continue
+        if any(is_within(other[:-1], names) for other in state.aliases.values()):
+            continue  # Another variable reads a part of it.
+        emptied[key] = empty
+        collectors.update(names)
     collected = {field for field in state.fields() if is_within(field, collectors)}
 
     sent = state.fields() - collected
-    guarded = {
-        field_of(place): accesses
-        for place in variables
-        if _looks_like_flag(place, state)
-        if (accesses := usage.guarded_by(place)) and not _has_setter(place, modules)
-    }
+    guarded: dict[Field, set[Field]] = {}
+    for place in variables:
+        accesses = usage.guarded_by(place) if _looks_like_flag(place, state) else []
+        if accesses and not _may_be_setting(place, variables[place], modules):
+            guarded[field_of(place)] = _touched(filter(usage.may_write, accesses), sent, state)
     flags = set(guarded)
     # Without its flag, `if not _loaded: ROWS.extend(...)` would fill the copy a second time.
-    while tied := {flag for flag in flags if _may_write(guarded[flag], sent - flags, state)}:
+    while tied := {flag for flag in flags if not guarded[flag] <= flags}:
         flags -= tied
-    copied = _written(usage, sent - flags, state)
+    copied = _touched((each for each in usage.accesses if each.writes), sent - flags, state)
     return WorkingMemory(flags, collected, emptied, _warnings(flags, copied))
 
 
@@ -93,62 +99,37 @@ def _looks_like_flag(place: Place, state: ModuleState) -> bool:
     return state.imported.get(field_of(place)) in unset
 
 
-def _has_setter(place: Place, modules: Mapping[str, Module]) -> bool:
-    """Return whether the variable's value may come from a setter, or an assignment outside."""
+def _may_be_setting(place: Place, value: object, modules: Mapping[str, Module]) -> bool:
+    """Return whether the value may come from elsewhere than a function that tests the variable."""
     name = place[-1]
-    if (name,) in set_in(modules[place[0]].content):
-        return True
     script = source_of(getattr(sys.modules["__main__"], "__file__", None) or "")
-    others = (module.content for module in modules.values() if name.encode() in module.content)
-    paths = set_in(script).union(*map(set_in, others))
-    return any(path[1:][-1:] == (name,) and path[0] != "self" for path in paths)
+    sources: list[str | bytes] = [m.content for m in modules.values() if name.encode() in m.content]
+    found = [each for each in assignments_in(modules[place[0]].content) if each.path == (name,)]
+    for source in (script, *sources):
+        attributes = (each for each in assignments_in(source) if len(each.path) > 1)
+        found += (each for each in attributes if each.path[-1] == name and each.path[0] != "self")
+    possible = [each for each in found if each.may_give(value)]
+    return not possible or any(each.is_setting for each in possible)
 
 
-def _touched(accesses: list[Access], fields: Collection[Field], state: ModuleState) -> set[Field]:
-    """Return those of the fields that lie in a variable of these accesses, by any of its names."""
-    objects = {id(access.value) for access in accesses if is_mutable(access.value)}
-    variables = {field_of(access.place) for access in accesses if access.place}
-    variables |= {field for field, value in state.parts.items() if id(value) in objects}
-    return {field for field in fields if is_within(field, variables)}
+def _touched(writes: Iterable[Access], fields: Collection[Field], state: ModuleState) -> set[Field]:
+    """Return those of the fields that these accesses write, by any name of their variable."""
+    holders = {id(value): field for field, value in reversed(state.parts.items())}
+    targets = set()
+    for access in writes:
+        # The last step of any other use is the name of a method.
+        steps = access.steps if access.mention.use is Use.ASSIGN else access.steps[:-1]
+        known = tuple(takewhile(lambda step: step != COMPUTED, steps))
+        if access.place:
+            targets.add((*access.place, *known))
+        if is_mutable(access.value) and id(access.value) in holders:
+            targets.add((*_names(holders[id(access.value)]), *known))
+    owners = {target[:length] for target in targets for length in range(len(target))}
+    return {f for f in fields if _names(f) in owners or is_within(_names(f), targets)}
 
 
-def _may_write(accesses: list[Access], fields: Collection[Field], state: ModuleState) -> bool:
-    """Return whether the code writes one of the fields, or hands over its variable."""
-    handed_over = [a for a in accesses if is_mutable(a.value) and not a.steps]
-    not_read = [a for a in accesses if a.mention.use is not Use.READ]
-    return bool(_touched(handed_over + not_read, fields, state))
-
-
-def _written(usage: Usage, fields: Collection[Field], state: ModuleState) -> set[Field]:
-    """Return the changed fields that the call's code writes too."""
-    if not fields:
-        return set()
-    written = set()
-    for access in (access for access in usage.accesses if access.writes and access.place):
-        touched = _touched([access], fields, state)
-        if access.mention.use is Use.ASSIGN and access.steps and access.steps[-1].isidentifier():
-            # `args.device = ...` says nothing of the script's `args.rate`.
-            touched = {field for field in touched if access.steps[-1] in _names(field)}
-        written |= touched
-    called = {access.mention.path[-1] for access in usage.accesses}
-    for access in usage.through_local_names():
-        *owner, method = access.function.__code__.co_qualname.split(".")
-        if access.mention.path[0] == "self" and (method in called or method.endswith("__")):
-            written |= {f for f in fields if _is_attribute(f, owner, access.steps[0], state)}
-    return written
-
-
-def _is_attribute(field: Field, owner: list[str], name: str, state: ModuleState) -> bool:
-    """Return whether the field lies in this attribute of the class `owner`, or of an instance."""
-    if name not in _names(field):
-        return False
-    holder = field[: _names(field).index(name) + 1]
-    classes = (kind.__qualname__.split(".") for kind in type(state.parts.get(holder)).__mro__)
-    return owner == _names(holder) or owner in classes
-
-
-def _names(field: Field) -> list[str]:
-    return [step[1:] for step in field[1:]]
+def _names(field: Field) -> Place:
+    return field[0], *(step[1:] for step in field[1:])
 
 
 def _warnings(flags: set[Field], copied: set[Field]) -> list[str]:
@@ -162,7 +143,7 @@ def _warnings(flags: set[Field], copied: set[Field]) -> list[str]:
         names = some(sorted({label_of(field[:2]) for field in copied}))
         parts.append(
             f"Calls get a copy of {names}, and run again at a start that has other values there; "
-            "if they need it as imported, reset it before `submit`, or try the function afterwards."
+            "if they need it as imported, as for a setup that runs once, reset it before `submit`."
         )
     cause = "both the script and its calls change variables of your modules."
     return [" ".join([cause, *parts])] if parts else []

@@ -474,3 +474,13 @@ def test_the_hash_seed_is_neither_missed_nor_a_change(project, monkeypatch):
 
     for reads in reads_of(project.node), of_older_release:
         assert (surroundings.verdict_on(reads), [*surroundings.lacks_of(reads)]) == (Done(), [])
+
+
+def test_the_numbered_folder_of_a_killed_call_is_no_change(project):
+    Path("runs").mkdir()
+    project.call("def f(): os.listdir(HERE / 'runs'), (HERE / 'runs/version_0').mkdir()")
+    reads = fetched(project, "f-0")
+
+    Path("runs/version_1").mkdir()
+
+    assert isinstance(Surroundings({}, is_local=True).verdict_on(reads), Done)

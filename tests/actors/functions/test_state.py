@@ -1,6 +1,7 @@
 """What a script has set in its own modules reaches its calls and their keys, and nothing else does."""
 
 import importlib
+import itertools
 import os
 import subprocess
 import sys
@@ -21,6 +22,7 @@ class Script:
     def __init__(self, node):
         self.node = node
         self.scope = {"__name__": "__main__"}
+        self.cells = itertools.count()
         self.packer = Packer()
 
     def begin(self, module):
@@ -29,7 +31,9 @@ class Script:
         self.run("import conf")
 
     def run(self, source):
-        exec(source, self.scope)
+        file = self.node.with_name(f"cell-{next(self.cells)}.py")
+        file.write_text(source)
+        exec(compile(source, file, "exec"), self.scope)
 
     def call(self):
         return self.packer.pack(self.scope.get("f") or sys.modules["conf"].f, (), {})
@@ -490,5 +494,63 @@ def f(): return ROWS[0]["tags"][0]()
         script.call()
 
     script.run("conf.ROWS[0]['tags'][0] = conf.size; conf.N = 5")
+
+    assert script.value_of(script.call()) == 5
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        "def f():\n c = cfg\n c.n = 5",
+        "def f(c=cfg):\n setattr(c, 'n', 5)",
+        "def f():\n conf.tune(5, c=cfg)",
+        "def f():\n cfg.use(5)",
+        "def f():\n conf.Tuner(cfg).go()",
+    ],
+)
+def test_a_write_under_another_name_reaches_even_a_closure_of_the_module(script, function):
+    script.begin("""
+class Config:
+    def use(self, n): self.n = n
+class Tuner:
+    def __init__(self, c): self.c = c
+    def go(self): self.c.n = 5
+def tune(n, c): c.n = n
+cfg = Config()
+read = (lambda c: lambda: c.n)(cfg)
+def train(): return cfg.n, read()
+""")
+    script.run(f"from conf import cfg\n{function}\n return conf.train()")
+
+    assert script.value_of(script.call()) == (5, 5)
+
+
+def test_an_object_that_is_only_read_stays_the_nodes_own_for_its_module(script):
+    script.begin("import os\nC = {'d': os.path.expandvars('$KIND')}\ndef g(): return C.get('d')")
+    script.run("from conf import C\ndef f(): return C['d'], conf.g()")
+
+    assert script.value_of(script.call(), KIND="GPU") == ("$KIND", "GPU")
+
+
+def test_a_container_that_is_read_to_compute_its_new_item_stays_in_the_key(script):
+    script.begin("C = {}\ndef f(): C['loss'] = print(C['rate'])")
+    script.run("conf.C['rate'] = 2")
+    before = script.call()
+
+    script.run("conf.C['rate'] = 3")
+
+    assert script.call().key != before.key
+
+
+def test_a_boolean_that_the_function_would_never_choose_is_a_setting(script):
+    script.begin("AMP = None\ndef f():\n global AMP\n if AMP is None: AMP = True\n return AMP")
+    script.run("conf.AMP = False")
+
+    assert script.value_of(script.call()) is False
+
+
+def test_a_function_without_source_also_shares_the_object_that_it_writes(script):
+    script.begin("C = {'n': 1}\ndef g(): return C['n']")
+    exec("from conf import C\ndef f():\n C['n'] = 5\n return conf.g()", script.scope)
 
     assert script.value_of(script.call()) == 5
