@@ -263,7 +263,7 @@ class Packer:
         state = self._changes.state_of(variables, pickler.modules, modules, quick)
         usage = Usage(reach, call, pickler.whole)
         memory = working_memory(state, reach.values | variables, usage, modules)
-        state = state.without(memory.flags)
+        state = state.without(memory.as_imported)
         pickler.dump((state.values, state.aliases))
         if fields := [*state.values, *state.aliases, *state.aliases.values()]:
             # The state may need further modules, which the hasher notes on its way.

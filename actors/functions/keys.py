@@ -83,8 +83,8 @@ def _uses_sys_path(code: CodeType) -> bool:
 class Hasher:
     """Hashes objects as `pickler` would send them, and notes the modules that they need."""
 
-    def __init__(self, pickler: Any, stand_ins: Mapping[int, object] | None = None) -> None:
-        """Prepare to hash, with `stand_ins` in place of the objects with these ids."""
+    def __init__(self, pickler: Any, stand_ins: Mapping[Any, object] | None = None) -> None:
+        """Prepare to hash, with `stand_ins` for objects by id, or for globals by module and name."""
         self._stand_ins = stand_ins or {}
         self.modules: set[str] = set()
         self.texts: set[str] = set()
@@ -207,7 +207,9 @@ class Hasher:
         self._all("function", (function.__module__, function.__name__, function.__doc__))
         self._all("code", (function.__code__, function.__defaults__, function.__kwdefaults__))
         self._all("attributes", (function.__annotations__, vars(function), function.__closure__))
-        self._all("globals", ((name, scope[name]) for name in sorted(names) if name in scope))
+        home = scope.get("__name__")
+        used = sorted(names & scope.keys())
+        self._all("globals", ((n, self._stand_ins.get((home, n), scope[n])) for n in used))
 
     def _code(self, code: CodeType) -> None:
         if not IMPORTERS.isdisjoint(code.co_names):

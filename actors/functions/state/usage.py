@@ -21,6 +21,7 @@ from cluster_reconciler.actors.functions.state.mentions import COMPUTED, Mention
 from cluster_reconciler.actors.functions.state.reach import Place, Reach, value_at
 
 _CONTAINERS = list, dict, set, deque, defaultdict, OrderedDict, Counter
+_IMPLICIT_METHODS = "__call__", "__enter__", "__exit__"
 _Receiver = tuple[FunctionType, tuple[str, ...]]
 """A function, and the local path under which it has an object."""
 
@@ -99,8 +100,13 @@ class Usage:
             for function in self.by_name.get(name, ()):
                 yield (function, (_parameter(function, position),)), access.steps
         if access.steps:
-            for method in self.by_name.get(access.steps[-1], ()):
-                yield (method, ("self",)), access.steps[:-1]
+            called = self.by_name.get(access.steps[-1], [])
+        else:
+            called = [m for name in _IMPLICIT_METHODS for m in self.by_name.get(name, ())]
+            called = [m for m in called if _owner(m)[-1:] == [type(access.value).__name__]]
+        for method in called:
+            if _owner(method) and method.__code__.co_argcount:
+                yield (method, method.__code__.co_varnames[:1]), access.steps[:-1]
 
     def collectors(self) -> dict[int, Any]:
         """Return by their ids the containers to which the call only adds, as to timings."""

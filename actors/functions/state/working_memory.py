@@ -12,15 +12,21 @@ Nothing tells the two apart for sure, so a warning names all but collectors.  Th
 import copy
 import sys
 from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
+from functools import cache
 from itertools import takewhile
+from types import FunctionType
 from typing import Any
 
 from msgspec import Struct
 
+from cluster_reconciler.actors.functions.keys import Hasher
 from cluster_reconciler.actors.functions.modules import Module
+from cluster_reconciler.actors.functions.pickling import Pickler
 from cluster_reconciler.actors.functions.state.changes import ModuleState
 from cluster_reconciler.actors.functions.state.fingerprints import (
     Field,
+    Fingerprint,
     field_of,
     fingerprint_of,
     is_mutable,
@@ -41,7 +47,8 @@ from cluster_reconciler.executors.text import some
 class WorkingMemory(Struct, frozen=True):
     """The variables of a call that are not treated as settings."""
 
-    flags: set[Field]
+    as_imported: set[Field]
+    """The flags, and the functions that differ from a fresh import only by them."""
     collected: set[Field]
     """The changed fields of collectors."""
     emptied: dict[int, object]
@@ -80,7 +87,27 @@ def working_memory(
     while tied := {flag for flag in flags if not guarded[flag] <= flags}:
         flags -= tied
     copied = _touched((each for each in usage.accesses if each.writes), sent - flags, state)
-    return WorkingMemory(flags, collected, emptied, _warnings(flags, copied))
+    warnings = _warnings(flags, copied)
+
+    collected |= _unchanged_wrappers(state, emptied)
+    unset = {_names(flag): _unset_values()[state.imported[flag]] for flag in flags}
+    wrappers = _unchanged_wrappers(state, emptied | unset) - collected
+    return WorkingMemory(flags | wrappers, collected, emptied, warnings)
+
+
+def _unchanged_wrappers(state: ModuleState, stand_ins: Mapping[Any, object]) -> set[Field]:
+    """Return the sent functions that would be as imported with these stand-ins.
+
+    A decorator's wrapper that has no importable name is compared together with its globals.
+    """
+    unchanged = set()
+    for field, value in state.values.items():
+        if stand_ins and type(value) is FunctionType and field in state.imported:
+            _, imported_digest, _, _ = state.imported[field]
+            with suppress(Exception):  # What cannot be hashed counts as changed.
+                if Hasher(Pickler(), stand_ins).digest(value).hex() == imported_digest:
+                    unchanged.add(field)
+    return unchanged
 
 
 def _empty_like(container: Any) -> object:  # noqa: ANN401
@@ -94,9 +121,13 @@ def _looks_like_flag(place: Place, state: ModuleState) -> bool:
     is_private_value = place[-1].startswith("_") and type(value) in (int, float, str, bytes)
     if not (type(value) is bool or is_private_value):
         return False
-    # An attribute that the import does not make, as in `setup.done = True`, is NotImplemented.
-    unset = [fingerprint_of(each) for each in (None, False, 0, 0.0, NotImplemented)]
-    return state.imported.get(field_of(place)) in unset
+    return state.imported.get(field_of(place)) in _unset_values()
+
+
+@cache
+def _unset_values() -> dict[Fingerprint, object]:
+    """Return the values with which a flag may begin.  A missing attribute is NotImplemented."""
+    return {fingerprint_of(each): each for each in (None, False, 0, 0.0, NotImplemented)}
 
 
 def _may_be_setting(place: Place, value: object, modules: Mapping[str, Module]) -> bool:
