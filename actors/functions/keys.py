@@ -84,7 +84,7 @@ class Hasher:
     """Hashes objects as `pickler` would send them, and notes the modules that they need."""
 
     def __init__(self, pickler: Any, stand_ins: Mapping[Any, object] | None = None) -> None:
-        """Prepare to hash, with `stand_ins` for objects by id, or for globals by module and name."""
+        """Prepare to hash, with `stand_ins` for objects by id, or globals by module and name."""
         self._stand_ins = stand_ins or {}
         self.modules: set[str] = set()
         self.texts: set[str] = set()
