@@ -1,4 +1,4 @@
-"""Small scripts in the ways that people write them, for `test_call_habits.py`.
+"""Small scripts in the ways that people write them, which `habit_starts.py` runs.
 
 Each defines `f(x)`.  `<A|B>` stands for A at first, and for B after the edit.
 """
@@ -17,6 +17,12 @@ class Habit:
     """Further arguments of the executor."""
     told: str = ""
     """The message that names the cause, if a call cannot give the script's value."""
+    shared: str = ""
+    """The variable that a warning must name, because both the script and its calls change it."""
+    is_reset: bool = False
+    """The call gets that variable as imported.  Version 0.6.0 sent it, which may have been wrong."""
+    repeats: bool = False
+    """That variable is in the key, and differs at each start."""
 
 
 CONFIG = """
@@ -41,6 +47,19 @@ import argparse
 parser = argparse.ArgumentParser()
 parser.add_argument("--rate", type=int, default=1)
 """
+TIMED = """
+import collections, functools, time
+TIMES = collections.defaultdict(list)
+def timed(function):
+    @functools.wraps(function)
+    def wrapper(*args):
+        began = time.perf_counter()
+        value = function(*args)
+        TIMES[function.__name__].append(time.perf_counter() - began)
+        return value
+    return wrapper
+"""
+TRY = "from lib import f\nf(1)"
 
 CONFIGURATION = {
     "a constant of the script": Habit("RATE = <2|3>\ndef f(x): return x * RATE"),
@@ -69,6 +88,28 @@ CONFIGURATION = {
             "model.py": "from conf import current\ndef f(x): return current.layers",
         },
     ),
+    "a configuration object that the function sets": Habit(
+        "import model\nfrom conf import current\ncurrent.layers.append(<2|3>)\n"
+        "def f(x):\n current.rate = x\n return model.train()",
+        {
+            "conf.py": CONFIG,
+            "model.py": "from conf import current\n"
+            "def train(): return current.rate, current.layers",
+        },
+    ),
+    "a configuration dict that the function sets": Habit(
+        "import model\nfrom conf import cfg\n"
+        "def f(x):\n cfg['rate'] = x * <2|3>\n return model.train()",
+        {
+            "conf.py": "cfg = {'rate': 1}",
+            "model.py": "from conf import cfg\ndef train(): return cfg['rate']",
+        },
+    ),
+    "a configuration that the function sets and passes on": Habit(
+        "import model\nfrom conf import current\n"
+        "def f(x):\n current.rate = x * <2|3>\n return model.train(current)",
+        {"conf.py": CONFIG, "model.py": "def train(config): return config.rate"},
+    ),
     "a dict with attributes that is merged from a file": Habit(
         "import json, conf\nconf.cfg.update(json.load(open('run.json')))\nf = conf.scaled",
         {
@@ -93,6 +134,7 @@ CONFIGURATION = {
             "  cls._one = cls._one or cls()\n  return cls._one\n"
             "def f(x): return x * getattr(Settings.get(), 'rate', 1)"
         },
+        shared="Settings",
     ),
     "a setting with a computed name": Habit(
         "import conf\nconf.rate_4 = <2|3>\ndef f(x): return getattr(conf, f'rate_{x}')",
@@ -233,5 +275,166 @@ OTHERS = {
             "BEGAN = time.time()\ndef f(x):\n log.info(time.time() - BEGAN)\n return x * <2|30>"
         },
     ),
+    "the order of a set under a fixed hash seed": Habit(
+        "import labels\ndef f(x): return ''.join(labels.NAMES), <2|3>",
+        {"labels.py": "NAMES = list(set('abcdefghijklmnop'))"},
+        env={"PYTHONHASHSEED": "0"},
+    ),
 }
-HABITS = CONFIGURATION | REGISTRIES | COMMAND_LINES | DATA | OTHERS
+TRIED = {
+    "tried: a setup behind a flag": Habit(
+        TRY,
+        {
+            "lib.py": "import decimal\n_ready = False\ndef f(x):\n global _ready\n"
+            " if not _ready:\n  decimal.getcontext().prec = <5|10>\n  _ready = True\n"
+            " return str(decimal.Decimal(x) / 3)"
+        },
+        shared="_ready",
+        is_reset=True,
+    ),
+    "tried: a device that is chosen once": Habit(
+        TRY,
+        {
+            "lib.py": "import decimal\n_device = None\ndef device():\n global _device\n"
+            " if _device is None:\n  decimal.getcontext().prec = <5|10>\n  _device = 'cpu'\n"
+            " return _device\ndef f(x): return device(), str(decimal.Decimal(x) / 3)"
+        },
+        shared="_device",
+        is_reset=True,
+    ),
+    "tried: a private counter": Habit(
+        TRY,
+        {"lib.py": "_calls = 0\ndef f(x):\n global _calls\n _calls += 1\n return x * <2|30>"},
+        shared="_calls",
+        is_reset=True,
+    ),
+    "tried: rows that are loaded behind a flag": Habit(
+        TRY,
+        {
+            "lib.py": "ROWS = []\n_loaded = False\ndef f(x):\n global _loaded\n"
+            " if not _loaded:\n  ROWS.extend([1, <2|30>])\n  _loaded = True\n return x * sum(ROWS)"
+        },
+        shared="ROWS",
+    ),
+    "tried: a timing decorator": Habit(
+        "from timing import timed\n@timed\ndef f(x): return x * <2|3>\nf(1)", {"timing.py": TIMED}
+    ),
+    "tried: a timing decorator with functools.wraps in a module": Habit(
+        TRY,
+        {
+            "timing.py": TIMED,
+            "lib.py": "from timing import timed\n@timed\ndef f(x): return x * <2|30>",
+        },
+    ),
+    "tried: a timing decorator in a module": Habit(
+        TRY,
+        {
+            "timing.py": "import time\nTIMES = {}\ndef timed(g):\n def wrapper(x):\n"
+            "  TIMES.setdefault(g.__name__, []).append(time.time())\n  return g(x)\n"
+            " return wrapper",
+            "lib.py": "from timing import timed\n@timed\ndef step(x): return x * <2|30>\n"
+            "def f(x): return step(x)",
+        },
+    ),
+    "tried: a history that is only added to": Habit(
+        TRY, {"lib.py": "SEEN = []\ndef f(x):\n SEEN.append(x)\n return x * <2|30>"}
+    ),
+    "tried: a history that is also read": Habit(
+        "from lib import f\nf(<2|3>)",
+        {"lib.py": "SEEN = []\ndef f(x):\n SEEN.append(x)\n return sum(SEEN)"},
+        shared="SEEN",
+    ),
+    "tried: a memo": Habit(
+        TRY,
+        {
+            "lib.py": "MEMO = {}\ndef f(x):\n if x not in MEMO: MEMO[x] = x * <2|30>\n return MEMO[x]"
+        },
+        shared="MEMO",
+    ),
+    "tried: a memo with timestamps": Habit(
+        TRY,
+        {
+            "lib.py": "import time\nMEMO = {}\ndef f(x):\n"
+            " if x not in MEMO: MEMO[x] = x * <2|30>, time.time()\n return MEMO[x][0]"
+        },
+        shared="MEMO",
+        repeats=True,
+    ),
+    "tried: settings that are built lazily": Habit(
+        f"{TRY}\nimport lib\nlib.settings()['rate'] = <2|3>",
+        {
+            "lib.py": "_settings = None\ndef settings():\n global _settings\n"
+            " if _settings is None: _settings = {'rate': 1}\n return _settings\n"
+            "def f(x): return x * settings()['rate']"
+        },
+        shared="_settings",
+    ),
+    "tried: a model that is built lazily": Habit(
+        f"{TRY}\nimport lib\nlib._model.weight = <2|3>",
+        {
+            "lib.py": "class Model:\n weight = 1\n_model = None\ndef f(x):\n global _model\n"
+            " if _model is None: _model = Model()\n return x * _model.weight"
+        },
+        shared="_model",
+    ),
+    "tried: a setting over a lazy default": Habit(
+        f"import lib\nlib.BATCH = <128|256>\n{TRY}",
+        {
+            "lib.py": "BATCH = None\ndef f(x):\n global BATCH\n"
+            " if BATCH is None: BATCH = 32\n return x * BATCH"
+        },
+        shared="BATCH",
+    ),
+    "tried: a setter": Habit(
+        f"import lib\nlib.use(<2|3>)\n{TRY}",
+        {"lib.py": "_n = None\ndef use(n):\n global _n\n _n = n\ndef f(x): return x * (_n or 1)"},
+    ),
+    "tried: a setter that also sets the default": Habit(
+        f"import lib\nlib.use(<2|3>)\n{TRY}",
+        {
+            "lib.py": "_n = None\ndef use(n):\n global _n\n _n = n\n"
+            "def f(x):\n if _n is None: use(1)\n return x * _n"
+        },
+        shared="_n",
+    ),
+    "tried: a setter over a private lazy default": Habit(
+        f"import lib\nlib.use(<2|3>)\n{TRY}",
+        {
+            "lib.py": "_n = None\ndef use(n):\n global _n\n _n = n\n"
+            "def f(x):\n global _n\n if _n is None: _n = 1\n return x * _n"
+        },
+        shared="_n",
+    ),
+    "tried: an empty configuration that the script fills": Habit(
+        f"import lib\nlib.CONFIG['rate'] = <2|3>\n{TRY}",
+        {"lib.py": "CONFIG = {}\ndef f(x): return x * CONFIG.get('rate', 1)"},
+    ),
+    "tried: an empty configuration with defaults": Habit(
+        f"import lib\nlib.CONFIG['rate'] = <2|3>\n{TRY}",
+        {"lib.py": "CONFIG = {}\ndef f(x): return x * CONFIG.setdefault('rate', 1)"},
+        shared="CONFIG",
+    ),
+}
+ORDINARY = {
+    "tried: a logger, tqdm and parsed arguments": Habit(
+        f"""{PARSER}
+import logging, model
+from tqdm import tqdm
+logging.basicConfig(level="INFO", format="%(name)s: %(message)s")
+log = logging.getLogger("mine")
+args = parser.parse_args()
+def f(x):
+    log.info("rate %s", args.rate)
+    return sum(model.epoch(x, args) for _ in tqdm(range(2), desc="mine"))
+f(1)
+""",
+        {
+            "model.py": "import logging\nfrom tqdm.auto import tqdm\n"
+            "log = logging.getLogger('mine.model')\ndef epoch(x, args):\n log.info('an epoch')\n"
+            " return sum(n * args.rate for n in tqdm(range(x), desc='mine'))"
+        },
+        words="--rate <2|3>",
+    )
+}
+"""Each line that these scripts write to stderr themselves begins with `mine`."""
+HABITS = CONFIGURATION | REGISTRIES | COMMAND_LINES | DATA | OTHERS | TRIED | ORDINARY

@@ -1,79 +1,79 @@
 """A future has the value that the function gives in the script, or the user is told what differs."""
 
-import json
-import os
-import re
-import subprocess
-import sys
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
-from tests.end_to_end.call_habits import HABITS, Habit
-from tests.kits.waiting import DEADLINE_S
+from tests.end_to_end.call_habits import HABITS, ORDINARY, Habit
+from tests.end_to_end.habit_starts import start
+from tests.kits.variants import proofs
 
 pytestmark = pytest.mark.process
 
-MAIN = """
-if __name__ == "__main__":
-    import json, os
-    from cluster_reconciler import ClusterExecutor
-
-    with ClusterExecutor("habit", resume="stale", {keys}) as pool:
-        futures = [pool.submit(f, x) for x in {inputs}]
-    theirs = [repr(future.exception() or future.result()) for future in futures]
-    written = [os.stat(future.outputs + "/call.outcome").st_mtime_ns for future in futures]
-    ours = [repr(f(x)) for x in {inputs}]
-    print(json.dumps(dict(theirs=theirs, ours=ours, written=written)))
-"""
-
-
-def start(habit, *, is_edited=False, preface=""):
-    """Write the habit's project, and run its function through the executor and in the script."""
-
-    def chosen(text):
-        return re.sub(r"<(\w+)\|(\w+)>", r"\2" if is_edited else r"\1", text)
-
-    inputs = (4, 5) if "random" in habit.script else (4,)
-    script = f"{preface}{habit.script}\n{MAIN.format(keys=habit.keys, inputs=inputs)}"
-    for name, text in {**habit.files, "script.py": script}.items():
-        path = Path(chosen(name))
-        path.parent.mkdir(exist_ok=True)
-        if not (path.exists() and path.read_text() == chosen(text)):
-            path.write_text(chosen(text))
-    ended = subprocess.run(
-        [sys.executable, "script.py", *chosen(habit.words).split()],
-        env=os.environ | {name: chosen(value) for name, value in habit.env.items()},
-        capture_output=True,
-        text=True,
-        timeout=DEADLINE_S,
-        check=False,
-    )
-    assert ended.returncode == 0, ended.stderr
-    return SimpleNamespace(**json.loads(ended.stdout), said=ended.stderr)
+VARIANTS = (
+    "a configuration that the function sets and passes on",
+    "tried: a timing decorator with functools.wraps in a module",
+    "tried: a device that is chosen once",
+    "tried: a private counter",
+    "tried: a timing decorator",
+    "tried: a history that is only added to",
+    "tried: a history that is also read",
+    "tried: a memo",
+    "tried: a model that is built lazily",
+    "tried: a setter",
+    "tried: an empty configuration that the script fills",
+)
+"""CI checks their rules with another habit, or in `test_running_calls.py`."""
+RIGHT = [name for name, habit in HABITS.items() if not habit.told and name not in VARIANTS]
 
 
-@pytest.mark.parametrize("name", [name for name, habit in HABITS.items() if not habit.told])
+def check_first_warnings(name, first):
+    habit = HABITS[name]
+    if habit.shared:
+        assert len(first.on_shared) == 1, first.said
+        assert habit.shared in first.on_shared[0]
+        assert first.warns_of_repeats != habit.is_reset, first.said
+    else:
+        assert not first.on_shared
+    if name in ORDINARY:
+        lines = first.said.replace("\x1b[A", "").splitlines()  # Nested bars move the cursor up.
+        assert not [line for line in lines if line.strip() and not line.startswith("mine")]
+
+
+@pytest.mark.parametrize("name", [*RIGHT, *proofs(*VARIANTS)])
 def test_a_call_gives_the_scripts_value_and_repeats_only_after_an_edit_that_matters(user, name):
-    first = start(HABITS[name])
+    habit = HABITS[name]
+
+    first = start(habit)
     assert first.theirs == first.ours, first.said
+    check_first_warnings(name, first)
 
     Path("notes.md").write_text("unrelated")
-    unrelated = start(HABITS[name], preface="# A note.\ndef plot(): pass\n")
-    assert (unrelated.theirs, unrelated.written) == (first.ours, first.written), unrelated.said
+    second = start(habit, preface="# A note.\ndef plot(): pass\n")
+    assert second.theirs == first.ours, second.said
+    if habit.repeats:
+        assert first.warns_of_repeats, first.said
+    else:
+        assert second.written == first.written, second.said
 
-    edited = start(HABITS[name], is_edited=True)
+    edited = start(habit, is_edited=True)
     assert edited.theirs == edited.ours != first.ours, edited.said
 
 
 @pytest.mark.parametrize("name", [name for name, habit in HABITS.items() if habit.told])
 def test_a_call_that_cannot_give_the_scripts_value_names_the_cause_at_each_start(user, name):
-    for is_edited in False, True:
-        ran = start(HABITS[name], is_edited=is_edited)
+    habit = HABITS[name]
 
+    first = start(habit)
+    second = start(habit)
+    edited = start(habit, is_edited=True)
+
+    for ran in first, second, edited:
         assert ran.theirs != ran.ours
-        assert HABITS[name].told in ran.said
+        assert habit.told in ran.said
+    check_first_warnings(name, first)
+    # Resuming always tries a call again that has raised an exception.
+    assert second.written == first.written or first.has_raised, second.said
 
 
 def test_random_draws_differ_between_calls_and_come_back_when_resumed(user):

@@ -152,6 +152,10 @@ PROOFS = {
     "hydra-launcher": Proof(
         "Hydra's whitelist holds, and a sweep of 0.5.0 resumes", "tests.proofs.hydra_launcher"
     ),
+    "call-releases": Proof(
+        "calls that 0.5.0 or 0.6.0 ran rightly are right, and an upgrade keeps them",
+        "tests.proofs.call_releases --workers N",
+    ),
     "schedulers": Proof(
         "kills of the reconciler on Slurm and Kubernetes, and what nodes cost there",
         """tests.proofs.scheduler_kills slurm --seed SEED
