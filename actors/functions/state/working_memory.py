@@ -86,7 +86,9 @@ def working_memory(
     # Without its flag, `if not _loaded: ROWS.extend(...)` would fill the copy a second time.
     while tied := {flag for flag in flags if not guarded[flag] <= flags}:
         flags -= tied
-    copied = _touched((each for each in usage.accesses if each.writes), sent - flags, state)
+    # A registry of subclasses is filled when they are defined, and not by the call.
+    writes = (a for a in usage.accesses if a.writes and a.function.__name__ != "__init_subclass__")
+    copied = _touched(writes, sent - flags, state)
     warnings = _warnings(flags, copied)
 
     collected |= _unchanged_wrappers(state, emptied)
