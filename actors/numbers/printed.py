@@ -54,7 +54,8 @@ def _compiled(pattern: str) -> re.Pattern[str]:
         in_word = r"\wÀ-ɏ" if head[0] <= "ɏ" else "A-Za-z_"
         head = rf"{head[0]}(?<![{in_word}].){head[1:]}"
     head += (r"\s++" if before[-1].isspace() else r"\s*+") if head else r"(?<![\w.])"
-    return re.compile(head + _NUMBER + (tail and rf"\s*+{tail}"), re.ASCII)
+    # PyTorch and NumPy print a whole number as "1.".
+    return re.compile(head + _NUMBER + (tail and rf"(?:(?<=\d)\.)??\s*+{tail}"), re.ASCII)
 
 
 def _value(match: re.Match[str]) -> float:
