@@ -49,6 +49,8 @@ class Matches(Struct, frozen=True):
     """The symbolic links to folders through which files were found."""
     broken: list[str]
     """The symbolic links that match, but lead nowhere."""
+    unfollowed: dict[str, str]
+    """The symbolic links to folders that `**` has passed by, each with the rest of the pattern."""
 
 
 def matches_of(files: MatrixFiles) -> Matches:
@@ -108,6 +110,19 @@ def has_match(files: MatrixFiles) -> bool:
     with suppress(OSError):
         return any(_Search(files).walk("", parts_of(files.pattern)))
     return False
+
+
+def missed_links(files: MatrixFiles, matches: Matches) -> Iterator[str]:
+    """Yield the links that `**` has not followed, and behind which files would have matched."""
+    if not matches.unfollowed:
+        return
+    searched = {os.path.realpath(os.path.join(files.folder, path)) for path in matches.folders}
+    for link, rest in sorted(matches.unfollowed.items()):
+        path = os.path.join(files.folder, link)
+        if link == RESERVED or is_generated(path) or os.path.realpath(path) in searched:
+            continue
+        if has_match(MatrixFiles(files.variable, path, rest, files.shards)):
+            yield link
 
 
 def _is_pattern(path: Path, project: str) -> bool:
@@ -206,6 +221,7 @@ class _Search:
         self._folders: dict[str, tuple[int, int]] = {}
         self._links: list[str] = []
         self._broken: set[str] = set()
+        self._unfollowed: dict[str, str] = {}
 
     def matches(self) -> Matches:
         files, paths = self._files, set[str]()
@@ -218,7 +234,7 @@ class _Search:
         for path in sorted(paths):
             by_value.setdefault(files.value_of(path), []).append(path)
         used = {value: own for value, own in by_value.items() if own}
-        return Matches(used, self._folders, self._links, sorted(self._broken))
+        return Matches(used, self._folders, self._links, sorted(self._broken), self._unfollowed)
 
     def walk(self, above: str, globs: Sequence[str]) -> Iterator[str]:
         """Yield the files that match `globs` in the folder `above`, which is "" or ends with /."""
@@ -230,6 +246,8 @@ class _Search:
             for entry in self._entries(above, "*"):
                 if entry.is_dir(follow_symlinks=False) and not is_generated(entry.path):
                     yield from self._enter(above + entry.name, globs)
+                elif entry.is_symlink() and os.path.isdir(entry.path):
+                    self._unfollowed[above + entry.name] = "/".join(globs)
         else:
             for entry in self._entries(above, first):
                 if rest and entry.is_dir():

@@ -13,6 +13,7 @@ from cluster_reconciler.actors.cli.usage import PROGRAM
 from cluster_reconciler.actors.control import PROJECT_FILE
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs
 from cluster_reconciler.actors.control.run_dir.folder import run_folders
+from cluster_reconciler.actors.shapes.syntax.command_words import expandable, is_code
 
 _COMMAND = 'while true; do echo "$GREETING from $CLUSTER_RECONCILER_NODE"; sleep 5; done'
 _JOB_COMMAND = 'echo "hello from $CLUSTER_RECONCILER_NODE"'
@@ -44,7 +45,6 @@ _JOB = """\
 unattended = "finish"  # a job that has started runs to its end, also without a reconciler
 
 [groups.worker]
-count = 1
 command = {command}
 restart = "on-failure"       # done when the command exits with 0; tried up to four times
 workdir = "."                # runs in this folder, so its results stay here
@@ -66,7 +66,7 @@ def init(options: Options, output: Output) -> int:
     """Write a starter `cluster.toml` in the current directory.  Return exit code 2 if it exists."""
     words = options.command[1:] if options.command[:1] == ["--"] else options.command
     # A single word may be a whole shell command, so it must not be quoted.
-    typed = words[0] if len(words) == 1 else shlex.join(words)
+    typed = words[0] if len(words) == 1 else _line_of(words)
     command = typed or (_JOB_COMMAND if options.job else _COMMAND)
     written = json.dumps(command, ensure_ascii=False).replace("\x7f", "\\u007f")
     try:
@@ -78,6 +78,14 @@ def init(options: Options, output: Output) -> int:
         return INVALID
     output.data(f"{PROJECT_FILE} is written; `{PROGRAM} up --logs` runs it and shows its output")
     return DONE
+
+
+def _line_of(words: list[str]) -> str:
+    """Join a command's words so that the shell expands `$name`, as a `matrix` needs it."""
+    return " ".join(
+        shlex.quote(word) if is_code(word, words[:index]) else expandable(word)
+        for index, word in enumerate(words)
+    )
 
 
 def _project_name() -> str:

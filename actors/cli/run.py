@@ -29,6 +29,7 @@ from cluster_reconciler.actors.shapes.faults import Caution, Fault
 from cluster_reconciler.actors.shapes.schema.group_keys import OUTPUTS_TO
 from cluster_reconciler.actors.shapes.schema.notify_targets import is_webhook
 from cluster_reconciler.actors.shapes.shape_file import Loading, load
+from cluster_reconciler.actors.shapes.syntax.command_words import expandable
 from cluster_reconciler.executors.durations import FINISH
 from cluster_reconciler.executors.kinds.paths import full_reference
 
@@ -197,7 +198,6 @@ def _tasks(options: Options, words: list[str]) -> dict[str, object]:
             raise RequestRefused(f"--matrix {name}: a value is missing, as in lr=1e-3,1e-4")
         matrix.setdefault(name, []).extend(values.split(","))
     names = "|".join(map(re.escape, matrix))
-    variable = re.compile(rf"(\$(?:{names})(?!\w)|\$\{{(?:{names})\}})")
 
     def quoted(number: int, word: str) -> str:
         """Shell-quote `word`, the command's argument at index `number`.
@@ -206,14 +206,7 @@ def _tasks(options: Options, words: list[str]) -> dict[str, object]:
         script after `sh -c` or `python -c`, where a variable's value would be run as code.
         """
         is_code = _RUNS_CODE.search(" ".join(words[:number]))
-        parts = [word] if is_code else variable.split(word)
-        # `split` puts the variables at the odd positions.
-        pieces = (
-            f'"{part}"' if index % 2 else shlex.quote(part)
-            for index, part in enumerate(parts)
-            if part
-        )
-        return "".join(pieces) or "''"
+        return shlex.quote(word) if is_code else expandable(word, names)
 
     return {"matrix": matrix, "command": " ".join(["exec", *starmap(quoted, enumerate(words))])}
 

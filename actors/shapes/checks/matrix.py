@@ -33,6 +33,11 @@ from cluster_reconciler.messages.matrix import Row, Rows, filled, row_text, vari
 EXPANDED_MAX = 10_000
 GLOBS_TRIED = 10
 _HINT = 'such as matrix = { lr = ["1e-3", "1e-4"], seed = [1, 2, 3] }'
+_OF_THE_SYSTEM = {
+    "PATH": ("the folders in which the task's shell looks for programs", r"/s?bin/?(?::|$)"),
+    "HOME": ("the folder in which the task's programs keep settings and caches", r"^[/.]"),
+}
+"""What these variables mean, and an expression for the values that replace them on purpose."""
 
 
 def rows_in(document: Document, path: Path, written: object) -> Rows:
@@ -58,9 +63,11 @@ def judge_matrix(document: Document, path: Path, group: GroupTable) -> None:
     names = {name for row in group.matrix for name in row}
     if names:
         _judge_case(document, path, group, names)
-    if "PATH" in names and not all("/bin" in row.get("PATH", "/bin") for row in group.matrix):
-        cause = "PATH replaces the folders in which the task's shell looks for programs"
-        document.caution((*path, "matrix"), f"{cause}; give it another name", LoggedNotice)
+    for name in sorted(names & _OF_THE_SYSTEM.keys()):
+        meaning, usual = _OF_THE_SYSTEM[name]
+        if not all(re.search(usual, row[name]) for row in group.matrix if name in row):
+            text = f"{name} replaces {meaning}; give it another name"
+            document.caution((*path, "matrix"), text, LoggedNotice)
     for number, word in enumerate(group.short.get("args", ()) if names else ()):
         match = re.fullmatch(r"[^\s$]*\$\{?(\w+)\S*", word)
         if match and match[1] in names:

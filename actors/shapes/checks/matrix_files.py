@@ -49,6 +49,10 @@ def values_in(document: Document, path: Path, table: dict[str, object]) -> list[
         named = printable(some([*map(quoted, matches.broken)], 3))
         text = f"no task gets the links that lead nowhere: {named}; fetch their targets first"
         document.caution(at, text, LoggedNotice)
+    if document.advises and (links := [*matrix_files.missed_links(files, matches)]):
+        named = printable(some([*map(quoted, links)], 3))
+        cause = f"** follows no link to a folder, so no task gets the files in {named}"
+        document.caution(at, f"{cause}; write * for each level of folders instead", LoggedNotice)
     if not (by_value := matches.by_value):
         if values := _stored_values(document, path, files):
             return values

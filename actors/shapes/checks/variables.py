@@ -78,11 +78,17 @@ def judge_variables(document: Document, checked: Checked) -> None:
         document.caution(paths[0], text, LoggedNotice)
 
 
-def _not_given(names: list[str], file: str, group: GroupTable) -> tuple[str, ...]:
+def given_by_keys(file: str, group: GroupTable) -> set[str]:
+    """Return the names of the variables in the group's `env` and `env_file`."""
     given = {*(group.short.get("env") or group.boot.env)}
     files = group.short.get("env_file") or group.boot.env_file
     with suppress(ReferenceUnresolved):  # Another check reports it.
         given.update(resolve_env({}, [full_path(file, env_file) for env_file in files]))
+    return given
+
+
+def _not_given(names: list[str], file: str, group: GroupTable) -> tuple[str, ...]:
+    given = given_by_keys(file, group)
     command = group.short.get("command") or group.boot.start_swactor_command
     args = group.short.get("args") or group.boot.args
     given.update(re.findall(r"\b(\w+)=", " ".join([command, *args])))

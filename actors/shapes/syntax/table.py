@@ -24,6 +24,7 @@ _NAME = re.compile(r"[A-Za-z_]\w*", re.ASCII)
 _DECIMAL_COMMA = re.compile(r"[-+]?\d[\d.\s]{0,30},\d+(?:[eE][-+]?\d+)?")
 _NUMBER = re.compile(r"[-+]?\d[\d.,eE+-]*")
 _TOTAL = re.compile(r"(?:grand )?(?:totals?|sum):?", re.IGNORECASE)
+_COMMENT = re.compile(r"#(?![0-9a-fA-F]{6}$)")  # A colour is no comment.
 _SAVE = 'save it as "CSV UTF-8"'
 _HEADER = "the first line must name every column; remove any title above it"
 _INDEX = f"{_HEADER}, or in pandas write it with index=False"
@@ -83,6 +84,9 @@ def _remarks_on(rows: list[tuple[int, Row]]) -> Iterator[str]:
             cause = f"line {number} has {quoted(cell)}, which the task gets with its comma"
             yield f"{cause}; if that is a number, write it as in 1234.5"
             break
+    marked = [number for number, row in rows if _COMMENT.match(next(iter(row.values()), ""))]
+    if 0 < len(marked) < len(rows):  # If all rows have the sign, it is part of their values.
+        yield f"line {marked[0]} begins with #, but is a task too; to leave it out, remove it"
     has_number = [any(map(_NUMBER.fullmatch, row.values())) for _, row in rows[:10]]
     if len(rows) > 2 and not has_number[0] and all(has_number[1:]):
         yield f"line {rows[0][0]} has no number, and is a task too; if it has units, remove it"

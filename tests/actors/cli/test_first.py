@@ -1,6 +1,7 @@
 """The way of a new user: `init`, then verbs that need no file's name."""
 
 import json
+import shlex
 import tomllib
 from pathlib import Path
 
@@ -33,6 +34,31 @@ def test_init_command_writes_a_valid_file_that_runs_the_command_in_the_current_f
     assert main(["validate"]) == 0
     assert main(["plan"]) == 0
     assert "cluster.toml: valid" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("typed", "command"),
+    [
+        ("sh job.sh '$sample'", 'sh job.sh "$sample"'),
+        ("train -c '${sample}_1.toml' '$5'", """train -c "${sample}"_1.toml '$5'"""),
+        ("bash -ec 'cat $sample' '$sample'", """bash -ec 'cat $sample' "$sample\""""),
+        ("awk -v 's=$sample' '$NF' '$sample'", """awk -v s="$sample" '$NF' "$sample\""""),
+        ("sed -e 1d -e '$d' '$sample'", """sed -e 1d -e '$d' "$sample\""""),
+        ("sed -n '$p' a", "sed -n '$p' a"),
+        ("Rscript -e 'rows$sample'", "Rscript -e 'rows$sample'"),
+    ],
+)
+def test_a_job_from_init_takes_a_matrix_and_expands_its_variables_except_in_code(
+    capsys, typed, command
+):
+    main(["init", "--job", "--", *shlex.split(typed)])
+    file = Path("cluster.toml")
+
+    file.write_text(file.read_text() + 'matrix.sample = ["a", "b"]\n')
+
+    assert tomllib.loads(file.read_text())["groups"]["worker"]["command"] == command
+    assert main(["validate", "--strict"]) == 0
+    assert "worker.command" not in "".join(capsys.readouterr())
 
 
 def test_init_command_does_not_overwrite_an_existing_file(capsys):

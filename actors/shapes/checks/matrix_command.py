@@ -1,0 +1,90 @@
+"""Detects commands that would not get the values of their `matrix`.
+
+This is a heuristic, not a shell parser.  It reports nothing when a command is ambiguous.
+"""
+
+import os
+import re
+from collections.abc import Iterator
+
+from cluster_reconciler.actors.shapes.checks.variables import given_by_keys
+from cluster_reconciler.actors.shapes.faults import LoggedNotice
+from cluster_reconciler.actors.shapes.syntax.command_words import is_code
+from cluster_reconciler.actors.shapes.syntax.document import Document
+from cluster_reconciler.executors.kinds.key import Path
+from cluster_reconciler.executors.kinds.kind import GroupTable
+from cluster_reconciler.executors.text import some
+
+_LINE_MAX = 8192
+"""A longer command is not checked, because some of the expressions take quadratic time."""
+_PIECE = r"""(?s:\\.|'[^']*+'|"(?:\\.|[^"\\])*+"|[^\s'"\\;|&]++)"""
+"""Matches a part of a word that is quoted in one way."""
+_USE = r"\$\{?(\w+)"
+_SETS_ANY = r"(?:^|[\n;&|({]|\bthen\b|\bdo\b)\s*(?:\.|source|eval)\s"
+
+
+def judge_matrix_command(document: Document, path: Path, group: GroupTable) -> None:
+    """Add notices for variables of the matrix that the command misquotes or misnames."""
+    names = {name for row in group.matrix for name in row}
+    command = group.short.get("command") or group.boot.start_swactor_command
+    shell = group.short.get("shell") or group.boot.shell or "sh"
+    if not names or len(command) > _LINE_MAX or not re.search(r"\b(?:a|ba|da|k|z)?sh\b", shell):
+        return
+    # Quotes mean something else in a here-document, and begin anew in "$(...)".
+    plain = re.split(r'<<|"[^"]*\$\([^)]*["\']', command)[0]
+    words = re.findall(rf"#[^\n]*|(?:{_PIECE})+|[\n;|&]", plain)
+    words = [word for word in words if not word.startswith("#")]
+    pieces = re.findall(_PIECE, " ".join(words))
+    expanded = " ".join(re.sub(r"\\.", " ", piece) for piece in pieces if piece[0] != "'")
+    texts = [*_misquoted(words, names, expanded)]
+    script = f"{group.of_lifecycle('setup') or ''}\n{command}"
+    if not re.search(_SETS_ANY, script):
+        # The user's own variables may be inherited.
+        known = {*names, *given_by_keys(document.file, group), *os.environ}
+        texts += _misnamed(script, names, known, expanded)
+    for text in dict.fromkeys(texts):
+        document.caution((*path, "command"), text, LoggedNotice)
+
+
+def _misquoted(words: list[str], names: set[str], expanded: str) -> Iterator[str]:
+    """Yield a notice for each variable in single quotes, alone or as part of a path or option."""
+    used = re.findall(_USE, expanded)
+    before: list[str] = []
+    for word in words:
+        for piece in re.findall(_PIECE, word):
+            match = re.fullmatch(r"'[\w./=-]*\$(?:(\w++)|\{(\w+)\})[\w./-]*'", piece)
+            name = match and (match[1] or match[2])
+            if name not in names or is_code(word, before):
+                continue
+            # Hydra fills in 'dir=runs/${lr}' itself, once it has got the value in another word.
+            if name not in used or word in {f"'${name}'", f"'${{{name}}}'"}:
+                cause = f"in single quotes, {piece} stays as it is, so all tasks get that text"
+                yield f'{cause}; write "{piece[1:-1]}"'
+        before = [] if word in "\n;|&" else [*before, word]
+
+
+def _misnamed(script: str, names: set[str], known: set[str], expanded: str) -> Iterator[str]:
+    """Yield a notice for each variable without a value that seems to stand for one of `names`."""
+    unused = sorted(names.difference(re.findall(_USE, script)))
+    # Names in capitals may come from the machine, and ${name:-default} needs no value.
+    for bare, braced in re.findall(r"(?<!\$)\$(?:([a-z]\w*)|\{([a-z]\w*)\})", expanded):
+        written = bare or braced
+        if written in known or written.endswith("_proxy") or _is_set_by(script, written):
+            continue
+        if written.lower() in map(str.lower, unused):  # `judge_matrix` reports the letter case.
+            continue
+        cause = f"${written} gets no value from matrix or env"
+        if heads := [name for name in names if bare.startswith(f"{name}_")]:
+            head = max(heads, key=len)
+            yield f"{cause}; to add text to ${head}, write ${{{head}}}{bare.removeprefix(head)}"
+        elif unused:
+            yield f"{cause}, and the command does not use {some(unused)}; correct the name"
+
+
+def _is_set_by(script: str, name: str) -> bool:
+    ways = (
+        rf"(?<![\w.-]){name}[:+]?=(?![\"']?\$\{{?{name}\b)",
+        rf"\b(?:for|read|getopts|mapfile|readarray|printf -v)\b[^\n;|&]*\s{name}\b",
+        rf"\(\(\s*{name}\b",
+    )
+    return any(re.search(way, script) for way in ways)

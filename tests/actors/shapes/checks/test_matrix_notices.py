@@ -1,0 +1,128 @@
+"""A matrix that would not do what was meant gets a notice, and a right one gets none."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from cluster_reconciler.actors.shapes.faults import LoggedNotice
+from cluster_reconciler.actors.shapes.shape_file import load
+
+GRID = "matrix.lr = [1, 2]"
+
+
+@pytest.fixture(autouse=True)
+def _here(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def notices(keys, command="train"):
+    group = f"[groups.t]\nrestart = 'never'\nparallel = 1\ncommand = {json.dumps(command)}"
+    Path("cluster.toml").write_text(f"{group}\n{keys}\n")
+    loading = load("cluster.toml")
+    assert not loading.faults
+    assert all(isinstance(caution, LoggedNotice) for caution in loading.cautions)
+    return [caution.text for caution in loading.cautions]
+
+
+@pytest.mark.parametrize(
+    ("command", "told"),
+    [
+        ("sh job.sh '$lr'", 'write "$lr"'),
+        ("mkdir $lr && train '${lr}'", 'write "${lr}"'),
+        ("train '--lr=$lr'", 'write "--lr=$lr"'),
+        ("awk -v rate='$lr' '{print $rate}'", 'write "$lr"'),
+        ("train --learning_rate $learning_rate", "does not use lr"),
+        ('train rate="${rate}"', "$rate gets no value"),
+        ("train $lr --out $lr_best.pt", "write ${lr}_best"),
+        ("train $lR", "write $lr"),
+    ],
+)
+def test_a_command_that_misses_the_value_of_its_row_gets_one_notice(command, told):
+    [notice] = notices(GRID, command)
+
+    assert told in notice
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        """python -c "train('$lr')" """,
+        "sh -c '$lr'",
+        "sh -c 'train $lr'",
+        "envsubst '$lr' < template",
+        "train lr=$lr 'dir=runs/${lr}' name='${lr}'",
+        """train '{"lr": '$lr'}'""",
+        "python - <<END\ntrain('$lr')\nEND",
+        "train # not '$lr' or $rate",
+        "train $SCRATCH $1 ${rate:-1} \\$rate $http_proxy",
+        "out=runs && train $out",
+        "for seed in 1 2; do train $seed || exit; done",
+        "read -r a b < pair && train $a $b",
+        ". ./settings && train $rate",
+        """train "$(awk '{print $n}' rates)" """,
+    ],
+)
+def test_a_right_command_gets_no_notice(command):
+    assert notices(GRID, command) == []
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        "env.rate = '1'",
+        "env_file = 'rates.env'",
+        "inherit_env = true",
+        "[providers.process]\nenv.rate = '1'",
+        "[providers.process]\ninherit_env = true",
+    ],
+)
+def test_a_variable_that_another_key_sets_gets_no_notice(keys, monkeypatch):
+    Path("rates.env").write_text("rate=1\n")
+    if "inherit_env" in keys:
+        monkeypatch.setenv("rate", "1")
+
+    assert notices(f"{GRID}\n{keys}", "train $rate") == []
+
+
+@pytest.mark.parametrize(
+    ("table", "told"),
+    [
+        ("id,PATH\na,data/a.txt", ["PATH replaces"]),
+        ("id,PATH\na,data/bins/a.txt", ["PATH replaces"]),
+        ("HOME,AWAY\nLeeds,York", ["HOME replaces"]),
+        ("id,n\na,1\n#b,2", ["line 3 begins with #"]),
+        ("id\n# controls\na", ["line 2 begins with #"]),
+        ("PATH,HOME\n/opt/new/bin:/bin,/tmp/a", []),
+        ("tag\n#cats\n#dogs", []),
+        ("colour\nred\n#00ff00", []),
+    ],
+)
+def test_a_table_gets_a_notice_for_a_name_of_the_system_or_a_comment(table, told):
+    Path("rows.csv").write_text(table)
+
+    found = notices("matrix = 'rows.csv'")
+
+    assert all(part in notice for part, notice in zip(told, found, strict=True))
+
+
+@pytest.mark.parametrize(
+    ("pattern", "target", "is_told"),
+    [
+        ("texts/**/*.txt", "../more", True),
+        ("texts/**", "../more", True),
+        ("texts/*/*.txt", "../more", False),
+        ("texts/**/*.txt", "../images", False),
+        ("texts/**/*.txt", "own", False),
+        ("texts/**/*.txt", ".", False),
+    ],
+)
+def test_a_link_to_a_folder_gets_a_notice_if_its_files_get_no_task(pattern, target, is_told):
+    for file in map(Path, ["texts/own/a.txt", "more/b.txt", "images/c.png"]):
+        file.parent.mkdir(parents=True)
+        file.touch()
+    Path("texts/link").symlink_to(target)
+
+    found = notices(f"matrix.f.files = '{pattern}'")
+
+    assert ['the files in "texts/link"' in notice for notice in found] == [True] * is_told
