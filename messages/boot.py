@@ -9,6 +9,7 @@ from msgspec.structs import asdict, astuple, replace
 
 from cluster_reconciler.messages.lifecycle import Lifecycle, faults_of_lifecycle
 from cluster_reconciler.messages.matrix import MatrixFiles
+from cluster_reconciler.messages.row_files import RowFiles
 
 LITERAL = "literal:"
 """The prefix that marks the rest of an `env` value as plain text, whatever it looks like."""
@@ -165,6 +166,18 @@ class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no ha
     def matrix_files(self) -> MatrixFiles | None:
         """Return which files each task gets for itself, if the `matrix` was made from `files`."""
         return self.lifecycle.matrix_files if self.lifecycle else None
+
+    @property
+    def row_files(self) -> RowFiles | None:
+        """Return which values of a task name files of its own, if any do."""
+        if self.lifecycle is None or not self.lifecycle.row_files:
+            return None
+        return RowFiles(tuple(self.lifecycle.row_files), self.lifecycle.row_folder)
+
+    @property
+    def has_own_files(self) -> bool:
+        """Return whether each task gets files for itself, through `files` or `row_files`."""
+        return bool(self.matrix_files or self.row_files)
 
     @property
     def is_job(self) -> bool:

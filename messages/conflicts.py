@@ -34,7 +34,13 @@ def conflicts_in(groups: Sequence[RunNodeGroupSpec]) -> Iterator[Conflict]:
         return
     named = {group.group_id: group for group in groups}
     for group in groups:
-        internal = *_within(group), *_of_matrix(group), *_of_files(group), *_of_reuse(group, named)
+        internal = (
+            *_within(group),
+            *_of_matrix(group),
+            *_of_files(group),
+            *_of_row_files(group),
+            *_of_reuse(group, named),
+        )
         for key, cause, remedy in (*internal, *_between(group, named)):
             yield Conflict(group.group_id, key, cause, remedy)
     yield from _circle(groups)
@@ -97,6 +103,25 @@ def _of_files(group: RunNodeGroupSpec) -> Iterator[tuple[str, str, str]]:
         yield "open_matrix", "the rows of this matrix come from files", remedy
     elif why := why_no_files(files, group.matrix):
         yield "matrix", why, 'write it as in matrix = { text = { files = "texts/*.txt" } }'
+
+
+def _of_row_files(group: RunNodeGroupSpec) -> Iterator[tuple[str, str, str]]:
+    if (files := group.boot.row_files) is None:
+        return
+    names = dict.fromkeys(name for row in group.matrix for name in row)
+    matched = group.boot.matrix_files
+    if group.open_matrix:
+        remedy = "remove open_matrix; `apply` adds the tasks of new rows"
+        yield "open_matrix", "the files of added rows would not be checked", remedy
+    elif not group.matrix:
+        yield "row_files", "only a matrix has rows", "add matrix, or bring the files with inputs"
+    elif unknown := [name for name in files.variables if name not in names]:
+        remedy = f"choose among {', '.join([*names][:20])}"
+        yield "row_files", f"matrix has no variable {unknown[0]!r}", remedy
+    elif matched and matched.variable in files.variables:
+        yield "row_files", f"{matched.variable} has its files already", "remove it from row_files"
+    elif not files.folder.startswith("/") or "\0" in files.folder:
+        yield "row_files", "row_files needs an absolute row_folder", "give the key to Group"
 
 
 def _of_reuse(

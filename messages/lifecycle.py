@@ -12,6 +12,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.messages.matrix import MatrixFiles, Row, Rows, filled
+from cluster_reconciler.messages.row_files import values_on_node
 
 SETUP_TIME = timedelta(hours=1)
 """The default time limit of `setup`."""
@@ -100,6 +101,10 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
     """The absolute local path of the file from which each host builds a Python environment."""
     requirements_digest: str = ""
     """A digest of that file and of those that it names.  `Group` and the loader fill it in."""
+    row_files: tuple[str, ...] = ()
+    """The variables of the `matrix` whose values name a file or folder that belongs to the row."""
+    row_folder: str = ""
+    """The absolute local path at which those values begin.  `Group` and the loader fill it in."""
 
     def __hash__(self) -> int:
         """Hash only `retries`.  The default hash would fail on the dict `inputs`, and existing
@@ -188,6 +193,7 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         """Return the settings of one task, with its matrix values filled into the paths."""
         if not row or "$" not in "".join(self.outputs):
             return self
+        row = values_on_node(row, self.row_files)
         escaped = {name: value.translate(_AS_TEXT) for name, value in row.items()}
         return replace(
             self,

@@ -296,4 +296,6 @@ def command_digest(boot: BootSpec, image: str) -> str:
     text = ascii(parts) + lifecycle.requirements_digest
     if files := boot.matrix_files:  # The same values mean other work with `files` than without.
         text += ascii((files.variable, bool(files.shards)))
+    if lifecycle.row_files:
+        text += ascii(sorted(lifecycle.row_files))
     return sha256(text.encode()).hexdigest()[:16]

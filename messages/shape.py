@@ -38,6 +38,7 @@ from cluster_reconciler.messages.ids import (
 )
 from cluster_reconciler.messages.matrix import Row, Rows, extended, indexes_in
 from cluster_reconciler.messages.money import Budget, faults_of_budget
+from cluster_reconciler.messages.row_files import values_on_node
 from cluster_reconciler.messages.vacancies import Vacancies, in_effect, indexes_of, refilled
 
 NODES_MAX = 1_000_000
@@ -133,10 +134,9 @@ class LogicalNodeSpec(Struct, frozen=True, gc=False):
         """
         if not self.values:
             return self.boot
-        texts = {
-            name: LITERAL + value if ":" in value else value for name, value in self.values.items()
-        }
         lifecycle = self.boot.lifecycle and self.boot.lifecycle.with_values(self.values)
+        values = values_on_node(self.values, lifecycle.row_files if lifecycle else ())
+        texts = {name: LITERAL + value if ":" in value else value for name, value in values.items()}
         return replace(self.boot, env=self.boot.env | texts, lifecycle=lifecycle)
 
 

@@ -141,6 +141,8 @@ def of_the_machine(spec: LogicalNodeSpec) -> LogicalNodeSpec:
         lifecycle = replace(lifecycle, task_inputs=boot.lifecycle.task_inputs)
     if files := boot.matrix_files:
         lifecycle = replace(lifecycle, matrix_files=files.of_one_task())
+    if named := boot.row_files:
+        lifecycle = replace(lifecycle, row_files=named.variables, row_folder=named.folder)
     if boot.lifecycle.reuse:  # A task cannot run another setup on a reused machine.
         setup = boot.lifecycle.setup_key if is_pooled(spec) else ""
         lifecycle = replace(lifecycle, reuse=True, setup=setup)
@@ -163,6 +165,8 @@ def with_moved_files(boot: BootSpec, move: Move) -> BootSpec:
     )
     if lifecycle and (files := lifecycle.matrix_files):
         lifecycle = replace(lifecycle, matrix_files=replace(files, folder=move.path(files.folder)))
+    if lifecycle and lifecycle.row_folder:
+        lifecycle = replace(lifecycle, row_folder=move.path(lifecycle.row_folder))
     if lifecycle and lifecycle.matrix_table:
         lifecycle = replace(lifecycle, matrix_table=move.path(lifecycle.matrix_table))
     env_file = tuple(map(move.path, boot.env_file))

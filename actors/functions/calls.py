@@ -86,6 +86,7 @@ _REFUSED = {
     "count": "each call is one job; limit them with parallel",
     "matrix": "each call is one job; use map",
     "task_inputs": "pass the data as an argument, or use inputs",
+    "row_files": "pass the data as an argument, or use inputs",
     "together": "each call runs on one node",
     "workdir": "each call needs a folder of its own; use copy or inputs, and python",
 }

@@ -21,8 +21,9 @@ from msgspec.structs import replace
 from cluster_reconciler.executors.origins import as_text
 from cluster_reconciler.messages.matrix import SHARDS_MAX, MatrixFiles, Row
 from cluster_reconciler.messages.records import OWN_FILES, JobRecord
+from cluster_reconciler.messages.row_files import RowFiles
 
-VERSION = 2
+VERSION = 3
 """The latest format version.  A line gets the lowest that can express it."""
 SUFFIX = ".jsonl"
 LINE_START = b'{"version":'
@@ -62,6 +63,7 @@ class GroupRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The scripts that the command names, relative to `workdir`."""
     arguments: tuple[str, ...] = ()
     """The other files and folders that it names, as far as they existed at the start."""
+    row_files: RowFiles | None = None
 
 
 class StartRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -215,9 +217,11 @@ def encoded(record: StartRecord | JobRecord) -> bytes:
 
 
 def _version_of(record: StartRecord | JobRecord) -> int:
-    """Return 2 if tasks have files of their own, whose changes an older release would miss."""
+    """Return the first version whose readers notice a change in the own files of these tasks."""
     if isinstance(record, JobRecord):
         return 2 if OWN_FILES in (record.made_from.inputs or ()) else 1
+    if any(group.row_files for group in record.groups):
+        return 3
     return 2 if any(group.matrix_files for group in record.groups) else 1
 
 
@@ -262,6 +266,8 @@ def _checked_start(start: StartRecord) -> StartRecord:
     paths = [start.project, start.file]
     for group in start.groups:
         paths += group.outputs_to, group.copy, *group.env_file, *group.inputs.values()
+        if named := group.row_files:
+            paths += named.folder, *named.cells_in(group.tasks.values())
         if files := group.matrix_files:
             paths.append(files.folder)
             if not (files.pattern and is_inside(files.pattern) and 0 <= files.shards <= SHARDS_MAX):

@@ -288,7 +288,7 @@ class Recorder:
         elif (
             is_command
             and life.end
-            and (lifecycle_of(node).inputs or lifecycle_of(node).matrix_files)
+            and (lifecycle_of(node).inputs or node.record.desired.boot.has_own_files)
         ):
             self.flush()
             if job := self._jobs.record_of(node):

@@ -129,7 +129,7 @@ def boot_options_of(boot: BootSpec) -> list[str]:
         "stop_signal": boot.stop_signal,
         "before_stop": boot.before_stop,
         "inputs": boot.lifecycle
-        and (boot.lifecycle.inputs or boot.lifecycle.task_inputs or boot.matrix_files),
+        and (boot.lifecycle.inputs or boot.lifecycle.task_inputs or boot.has_own_files),
         "requirements": boot.lifecycle and boot.lifecycle.requirements,
     }
     return [name for name, value in options.items() if value]

@@ -74,6 +74,8 @@ def _group_keys(group: object, provider: str | None) -> object:
     lifecycle = _table(_table(keys.get("boot")).get("lifecycle"))
     if table := lifecycle.pop("matrix_table", ""):
         keys["matrix"] = table
+    if lifecycle.pop("row_folder", "") not in {"", os.getcwd()}:
+        _refuse_folder(group)
     if files := group.boot.matrix_files:
         del lifecycle["matrix_files"]
         keys["matrix"] = _grid_with(files, group)
@@ -84,16 +86,20 @@ def _grid_with(files: MatrixFiles, group: RunNodeGroupSpec) -> dict[str, object]
     """Return the group's `matrix` as it was written, so that each start lists the files anew."""
     pattern = os.path.join(files.folder, files.pattern)
     if located(files.variable, pattern, os.getcwd(), files.shards) != files:
-        raise ValueError(
-            f"the files of group {group.group_id} would get other paths from this folder; "
-            "start the run in the folder in which the group was made"
-        )
+        _refuse_folder(group)
     names = dict.fromkeys(name for row in group.matrix for name in row)
     grid: dict[str, object] = {
         name: [*dict.fromkeys(row[name] for row in group.matrix)] for name in names
     }
     shards = {"shards": files.shards} if files.shards else {}
     return grid | {files.variable: {"files": pattern, **shards}}
+
+
+def _refuse_folder(group: RunNodeGroupSpec) -> NoReturn:
+    raise ValueError(
+        f"the files of group {group.group_id} would get other paths from this folder; "
+        "start the run in the folder in which the group was made"
+    )
 
 
 def _is_job(group: dict[str, Any]) -> bool:

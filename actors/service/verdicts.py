@@ -162,7 +162,7 @@ def _trimmed(status: RunStatus, shape: ClusterShape, records: Iterable[JobRecord
     later = {group.group_id for group in shape.groups if group.after}
     begun = {job.group for job in records if job.group in later and job.is_settled} if later else ()
     followed = {step for group in shape.groups if group.group_id in begun for step in group.after}
-    of_files = {group.group_id for group in shape.groups if group.boot.matrix_files}
+    of_files = {group.group_id for group in shape.groups if group.boot.has_own_files}
     return {tasks.like.group for tasks in unlisted_in(status)} - followed - of_files
 
 

@@ -174,7 +174,7 @@ class FileCheck:
             return ()
         loading = load(file.file, provider=file.default_provider)
         texts = _differences_from(loading, file, self._folder)
-        lists_files = any(group.boot.matrix_files for group in file.shape.groups)
+        lists_files = any(group.boot.has_own_files for group in file.shape.groups)
         if not (texts or lists_files) and loading.nodes > RELOADED_MAX:
             # If there are other paths now, `before` lacks them, and the next call loads again.
             self._unedited = applied, (file.file, *loading.files), before

@@ -12,9 +12,11 @@ from cluster_reconciler.actors.system.text import counted, size_text
 from cluster_reconciler.executors import copied_files, matrix_files, named_inputs
 from cluster_reconciler.executors.named_inputs import left_out_of
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.row_files import source_of
 from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec
 from cluster_reconciler.messages.conflicts import lifecycle_of
-from cluster_reconciler.messages.matrix import MatrixFiles
+from cluster_reconciler.messages.matrix import MatrixFiles, Rows
+from cluster_reconciler.messages.row_files import RowFiles
 from cluster_reconciler.messages.spec_changes import COPY
 
 COUNT_S = 1.0
@@ -74,6 +76,13 @@ def _sources(
         yield f"{source} as {name}", partial(_of_input, source)
     if files := group.boot.matrix_files:
         yield f"{files.pattern}, divided among the tasks", partial(_of_tasks, files)
+    if named := group.boot.row_files:
+        yield "row_files, divided among the tasks", partial(_of_rows, named, group.matrix)
+
+
+def _of_rows(files: RowFiles, rows: Rows) -> Iterator[str]:
+    for cell in files.cells_in(rows):
+        yield from _of_input(source_of(files, cell))
 
 
 def _of_tasks(files: MatrixFiles) -> Iterator[str]:

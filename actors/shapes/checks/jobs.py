@@ -24,7 +24,7 @@ from cluster_reconciler.actors.shapes.schema.group_spec import OWN_MACHINES, lif
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.executors.kinds.key import Path, as_text, entries
 from cluster_reconciler.executors.kinds.kind import GroupTable
-from cluster_reconciler.executors.kinds.paths import HOME, full_path
+from cluster_reconciler.executors.kinds.paths import HOME, base_folder, full_path
 from cluster_reconciler.executors.node.globs import may_match_in
 from cluster_reconciler.executors.text import nearest, quoted, some
 from cluster_reconciler.messages import Lifecycle, NodeGroupId
@@ -36,7 +36,8 @@ from cluster_reconciler.messages.lifecycle import (
     why_no_output,
     why_no_scalar,
 )
-from cluster_reconciler.messages.matrix import filled
+from cluster_reconciler.messages.matrix import Rows, filled
+from cluster_reconciler.messages.row_files import RowFiles, values_on_node
 
 if TYPE_CHECKING:
     from cluster_reconciler.executors.copied_files import Differences
@@ -52,6 +53,7 @@ _DECISIVE = (
     "group_id",
     "matrix",
     "open_matrix",
+    "row_files",
 )
 """The shape file keys that must be valid before job settings are checked against each other.
 
@@ -361,7 +363,7 @@ def _judge_group(document: Document, checked: Checked, path: Path) -> None:
             hint = f'{why}; give a relative path such as "model.pt" or "runs/*.json"'
             document.fault(key_path, "a path in the node's working folder", quoted(text), hint=hint)
         elif not (group.open_matrix or document.has_fault((*path, "matrix"))) and (
-            why := why_unfilled(text, group.matrix)
+            why := why_unfilled(text, _rows_on_nodes(group))
         ):
             document.notice(key_path, why)
     _judge_outputs_to(document, path, group)
@@ -517,7 +519,7 @@ def judge_copies(document: Document, checked: Checked, *, starts: bool) -> None:
     for folder, key_path in copy_keys.items():
         output_keys = outputs.get(folder, {})
         limit = None if starts else SEARCH_S
-        matched = [*_matched_in(folder, document)]
+        matched = [*_matched_in(folder, document, checked)]
         links, left_out, of_git = _search(folder, [*output_keys], [*fetched_to], limit, matched)
         for text in of_git:
             document.caution(key_path, text, LoggedNotice)
@@ -533,12 +535,23 @@ def judge_copies(document: Document, checked: Checked, *, starts: bool) -> None:
             document.notice(output_keys[globs], f"{cause}: {named}; {remedy}")
 
 
-def _matched_in(folder: str, document: Document) -> Iterator[str]:
+def _rows_on_nodes(group: GroupTable) -> Rows:
+    variables = group.of_lifecycle("row_files")
+    return tuple(values_on_node(row, variables) for row in group.matrix)
+
+
+def _matched_in(folder: str, document: Document, checked: Checked) -> Iterator[str]:
     """Yield patterns for the files in `folder` that a `matrix` gives to single tasks instead."""
     for files in document.matrix_files.values():
         from cluster_reconciler.executors.matrix_files import left_out_for  # noqa: PLC0415  # slow
 
         yield from left_out_for(folder, files)
+    for group in checked.groups.values():
+        if variables := group.of_lifecycle("row_files"):
+            from cluster_reconciler.executors import row_files  # noqa: PLC0415  # slow
+
+            named = RowFiles(variables, base_folder(document.file))
+            yield from row_files.left_out_for(folder, named, group.matrix)
 
 
 def _search(

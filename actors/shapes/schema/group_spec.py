@@ -19,7 +19,12 @@ from cluster_reconciler.executors import kinds
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.kinds.key import Key, Keys, as_text
 from cluster_reconciler.executors.kinds.kind import GroupTable
-from cluster_reconciler.executors.kinds.paths import full_mount, full_path, full_reference
+from cluster_reconciler.executors.kinds.paths import (
+    base_folder,
+    full_mount,
+    full_path,
+    full_reference,
+)
 from cluster_reconciler.executors.providers.common.options import ENABLE, ignored
 from cluster_reconciler.messages import Lifecycle, ProviderMount, RunNodeGroupSpec
 from cluster_reconciler.messages.boot import signal_name
@@ -198,6 +203,7 @@ def lifecycle_of(file: str, group: GroupTable) -> Lifecycle | None:
         or lifecycle.time_limit
         or lifecycle.together
         or lifecycle.outputs
+        or lifecycle.row_files
         or group.after
     )
     if not (long or stays or lifecycle.is_job or has_steps or lifecycle.inputs or lifecycle.reuse):
@@ -215,6 +221,8 @@ def lifecycle_of(file: str, group: GroupTable) -> Lifecycle | None:
         task_inputs=resolved(lifecycle.task_inputs),
         matrix_files=group.matrix_files,
         matrix_table=group.matrix_table,
+        row_files=tuple(sorted({*lifecycle.row_files})),
+        row_folder=base_folder(file) if lifecycle.row_files else "",
         requirements=requirements_of(file, group),
         requirements_digest="",  # `spec_of` reads the files.
     )

@@ -62,6 +62,7 @@ def _add_group(tables: Schema) -> None:
                 "restart_on",
                 "inputs",
                 "task_inputs",
+                "row_files",
             } or not key.to.startswith("boot.")
             effect = _REPLACES if is_kept and name != "copy" else _RESTARTS
             schema["description"] = f"{schema['description']}  {effect}"

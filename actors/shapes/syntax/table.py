@@ -44,6 +44,8 @@ class Table(Struct, frozen=True):
 
     rows: Rows
     remarks: list[str]
+    lines: list[int]
+    """The number of the line at which each row begins."""
 
 
 def read_table(path: str) -> Table:
@@ -73,7 +75,9 @@ def read_table(path: str) -> Table:
             "no rows", "write the names in the first line, and a task in each further one"
         )
     remarks += _remarks_on([*rows.values()])
-    return Table(tuple(row for _, row in rows.values()), remarks)
+    return Table(
+        tuple(row for _, row in rows.values()), remarks, [line for line, _ in rows.values()]
+    )
 
 
 def _remarks_on(rows: list[tuple[int, Row]]) -> Iterator[str]:

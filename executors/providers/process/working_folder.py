@@ -114,7 +114,7 @@ class WorkingFolder:
             life = replace(life, resumes="", shared=())
         if life.has_inputs and not self._delivered(INPUTS):
             named = life.named_inputs
-            own = self._to_copy(named, lifecycle.inputs) if lifecycle.matrix_files else {}
+            own = self._to_copy(named, lifecycle.inputs) if session.boot.has_own_files else {}
             link_in(self.path, {name: named[name] for name in named if name not in own})
             self._bring_inputs(life, own)
         files.note_start(self._lease, lifecycle.outputs, is_setup=life.is_setup)

@@ -99,7 +99,7 @@ def test_records_that_went_through_git_or_a_sync_tool_give_the_latest_results(ho
 BAD_LINES = {
     "torn": (encoded(job(9))[:70], "torn or edited"),
     "edited": (encoded(job(9)).replace(b"succeeded", b"failed"), "torn or edited"),
-    "newer": (b'{"version":3,"checksum":"other"}\n', "newer release"),
+    "newer": (b'{"version":4,"checksum":"other"}\n', "newer release"),
     "nested": (b'{"job":' + b"[" * 100_000 + b"\n", "torn or edited"),
     "outputs above": (job(9, outputs="../x"), "torn or edited"),
     "absolute checkpoint": (job(9, checkpoint="/x"), "torn or edited"),

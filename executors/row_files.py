@@ -1,0 +1,51 @@
+"""Finds the local files and folders that the cells of `row_files` name."""
+
+import glob
+import os
+from collections.abc import Iterable, Iterator
+
+from cluster_reconciler.executors.kinds.paths import HOME
+from cluster_reconciler.messages.lifecycle import has_wildcard, tidy_name
+from cluster_reconciler.messages.matrix import Row
+from cluster_reconciler.messages.row_files import RowFiles, value_on_node
+
+
+def source_of(files: RowFiles, cell: str) -> str:
+    """Return the absolute local path of what a cell names."""
+    if HOME.match(cell):
+        cell = os.path.expanduser(HOME.sub("~/", cell))
+    return os.path.normpath(cell if cell.startswith("/") else f"{files.folder}/{cell}")
+
+
+def places_of(files: RowFiles, row: Row) -> Iterator[tuple[str, str, str]]:
+    """Yield the variable, the name on the node and the local path for each cell of a row."""
+    for variable, cell in files.cells_of(row).items():
+        yield variable, tidy_name(value_on_node(variable, cell)), source_of(files, cell)
+
+
+def with_files_of(files: RowFiles, row: Row, own: dict[str, str]) -> dict[str, str]:
+    """Add a row's files to a task's `own`, which are local paths by their names on the node.
+
+    What lies in one of the row's folders arrives with that folder, and gets no entry.
+    """
+    named = {name: source for _, name, source in places_of(files, row)}
+    folders = tuple(f"{name}/" for name in named)
+    return {name: path for name, path in (own | named).items() if not name.startswith(folders)}
+
+
+def left_out_for(copy: str, files: RowFiles, rows: Iterable[Row]) -> list[str]:
+    """Return the patterns that keep the files of these rows out of a copy of the folder `copy`."""
+    roots = {os.path.join(form(copy), "") for form in (os.path.abspath, os.path.realpath)}
+    paths: dict[str, None] = {}
+    folders = {""}
+    for cell in files.cells_in(rows):
+        source = source_of(files, cell)
+        for root in filter(source.startswith, roots):
+            path = source.removeprefix(root)
+            paths[path] = None
+            while (path := path.rpartition("/")[0]) not in folders:
+                folders.add(path)
+                # On a node, a link would be in the way of the folder that gets the task's files.
+                if os.path.islink(root + path):
+                    paths[path] = None
+    return [glob.escape(path) if has_wildcard(path) else path for path in paths]
