@@ -95,6 +95,8 @@ class StartRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     spent: float | None = None
     budget_total: float | None = None
     is_spent: bool = False
+    is_refused: bool = False
+    """Whether the start got no machine and recorded no job, so that it replaces no result."""
 
     @property
     def outputs_to(self) -> dict[str, str]:

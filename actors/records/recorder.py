@@ -117,6 +117,8 @@ class Recorder:
         self._work: SimpleQueue[Callable[[], object] | _Waiter] = SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="recorder", daemon=True)
         self._is_stuck = self._is_closed = False
+        self.is_refused = False
+        """Whether the run ends because it gets no machine."""
         self._to_wall_time = to_wall_time
         self._began_at = driver.now
         self._stopping_at: datetime | None = None
@@ -488,6 +490,8 @@ class Recorder:
         self._jobs.observe((), desired, self._until(), is_over=True)
         spend = spend_of(state, desired.shape, self._driver.now)
         start = replace(self._start, ended_at=datetime.now(UTC))
+        if self.is_refused and not self._jobs.latest:
+            start = replace(start, is_refused=True)
         self._use(replace(start, spent=spend.total, is_spent=spend.is_spent) if spend else start)
 
     def _stop(self, state: ClusterState, desired: ExpandedShape, at: datetime) -> None:

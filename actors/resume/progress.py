@@ -174,7 +174,13 @@ def history_of(loaded: LoadedShape, only: str = "", *, restores_deleted: bool = 
     if last and not only and (restores_deleted or not (noted and noted.ended_at)):
         add_unrecorded(last, found)
     named = (start for start in found.starts if start.record.run == run)
-    return History([start for start in named if only or _is_of(start, loaded, project)], found)
+    own = [start for start in named if only or _is_of(start, loaded, project)]
+    return History([*filter(_bears_on_later_starts, own)] or own, found)
+
+
+def _bears_on_later_starts(start: RecordedStart) -> bool:
+    # Even a refused start may have cost money, and `cancel` may have added to it since.
+    return not start.record.is_refused or bool(start.jobs or start.record.spent)
 
 
 def progress_of(

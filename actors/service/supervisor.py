@@ -584,6 +584,7 @@ class Supervisor:
         if (refusal := desired.provisioning.refusal) is not None:
             self._phase.advance(Phase.ENDING)
             self.reporter.failed(refusal)
+            self._cluster.internals.recorder.is_refused = True
             return RunEnd.REFUSED
         return RunEnd.COMPLETED if desired.is_spent else None
 

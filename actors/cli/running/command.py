@@ -554,8 +554,8 @@ def _run_and_words(
 
         folder = run_to_apply(words[0])
     else:
-        moved = options.verb == "results"  # Its table does not claim that the run has ended.
-        folder = selection.find_run(name, ended=ended, results=results, moved=moved)
+        for_table = options.verb == "results"
+        folder = selection.find_run(name, ended=ended, results=results, for_table=for_table)
     return Run(folder, progress(options, output), look_up), words
 
 

@@ -253,7 +253,7 @@ def _commands_here(folders: Sequence[F]) -> list[F]:
 
 
 def find_run(
-    name: str | None, *, ended: bool = False, results: bool = False, moved: bool = False
+    name: str | None, *, ended: bool = False, results: bool = False, for_table: bool = False
 ) -> RunFiles:
     """Return the files of the run called `name`, or of the current directory's run if `name` is
     None.
@@ -265,7 +265,8 @@ def find_run(
     - `results` accepts it only if it had jobs, or if `name` is its unique id.
 
     If the project's folder was renamed while its run is up, the records in it look like those of an
-    ended run.  They are accepted only with `moved`.
+    ended run.  They are accepted only `for_table`, since the table of results does not claim that
+    the run has ended.  That table also passes over starts that were refused.
 
     Raises RequestRefused if no run matches, or if several active runs do.
     """
@@ -277,7 +278,7 @@ def find_run(
         raise RequestRefused(f"there are several runs; name one with `-r`: {_listed(matches)}")
     project = current_project() if name is None else None
     has_moved = project and any(run.origin().has_moved_to(project.parent) for run in folders)
-    last = None if has_moved and not moved else _last_ended(name)
+    last = None if has_moved and not for_table else _last_ended(name, for_table=for_table)
     if last and is_exactly(last, name):
         if ended or results:
             return last
@@ -319,7 +320,7 @@ def _unusable_records() -> list[str]:
     return recorded.project_records(directory).faults if directory else []
 
 
-def _last_ended(name: str | None) -> RunFiles | None:
+def _last_ended(name: str | None, *, for_table: bool) -> RunFiles | None:
     """Return the latest ended run called `name`, or that of the current directory if `name` is
     None.
 
@@ -329,13 +330,29 @@ def _last_ended(name: str | None) -> RunFiles | None:
     matches = candidates(ended, name)
     if not matches:
         return None
-    last = (local_runs(matches) or matches)[0]
+    nearest = local_runs(matches) or matches
+    last = next((run for run in nearest if not _is_passed_over(run, for_table)), nearest[0])
     name = name or last.origin().name
     for later in ended[: ended.index(last)]:
+        if _is_passed_over(later, for_table):
+            continue
         run = later.origin()
         if name and run.name == name and run.is_command and _was_started_here(run):
             return later
     return last
+
+
+def _is_passed_over(ended: RunFiles, for_table: bool) -> bool:
+    """Return whether this is a refused start, which must not hide the results before it.
+
+    Only its own user's state directory has the cause, which `status`, `wait` and `logs` show.
+    """
+    from cluster_reconciler.actors.control.run_dir import recorded  # noqa: PLC0415  # slow
+
+    if isinstance(ended, RunFolder) and not for_table:
+        return False
+    start = recorded.start_of(ended)
+    return start is not None and start.is_refused
 
 
 def way_to_continue(ended: RunFiles, *, background: bool = True) -> str:
