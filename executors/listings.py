@@ -14,6 +14,7 @@ from zlib import crc32
 
 import msgspec
 
+from cluster_reconciler.executors.patterns import lazy_pattern
 from cluster_reconciler.executors.synced import write_whole
 from cluster_reconciler.messages.verdicts import Difference
 
@@ -21,6 +22,9 @@ FOLDER, VERSION = "listings", 1
 FILES_MAX, BYTES_MAX = 100_000, 32 * 2**20
 NOT_COUNTED = "-"
 """Takes the place of the hash of a shape file, which is copied but does not count as code."""
+_WHILE_OPEN = lazy_pattern(r"\.~lock\..+#|~\$.+|\..+\.(sw[m-p]|kate-swp)|\.#.+")
+"""Matches the lock and swap files of LibreOffice, Microsoft Office, Vim, Kate and Emacs."""
+_BACKUP = lazy_pattern(r".+~|#.+#")
 
 Listing = dict[str, str]
 """The hash of each file and link, by its relative path."""
@@ -75,9 +79,21 @@ def _checksum(fingerprint: str, listing: Listing) -> int:
     return crc32(json.dumps([fingerprint, listing], sort_keys=True).encode())
 
 
-def difference(old: Listing, new: Listing) -> Difference:
+def is_of_an_editor(path: str, *, is_code: bool) -> bool:
+    """Return whether the file is one that an editor keeps beside the file that it edits.
+
+    Among data, a backup counts as data, since a job that reads `data/*` gets its content too.
+    """
+    name = os.path.basename(path)
+    if _WHILE_OPEN.fullmatch(name):
+        return True
+    return is_code and bool(_BACKUP.fullmatch(name))
+
+
+def difference(old: Listing, new: Listing, *, is_code: bool = False) -> Difference:
     """Return which files were changed, added or removed.  The returned paths are safe to print."""
     differing = {path for path, _ in old.items() ^ new.items()}
+    differing = {path for path in differing if not is_of_an_editor(path, is_code=is_code)}
     paths = sorted(path for path in differing if NOT_COUNTED not in {old.get(path), new.get(path)})
     return Difference(
         changed=tuple(_shown(path) for path in paths if path in old and path in new),

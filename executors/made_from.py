@@ -380,7 +380,9 @@ class Fingerprinter:
         lists are neither in memory nor saved in the folders `results`.
         """
         compared: set[tuple[str | None, str | None]] = set()
+        of_code: set[str | None] = set()
         for recorded, current in pairs:
+            of_code.add(current.any_code)
             checkpoint = recorded.checkpoint if isinstance(recorded, MadeFrom) else ()
             for given in (recorded, *checkpoint):
                 compared.add((given.any_code, current.any_code))
@@ -398,7 +400,7 @@ class Fingerprinter:
                 names = old.split(MIXED, 1) if MIXED in old else (old, new)
                 before, after = (self._listing(results, name) for name in names)
                 if before is not None and after is not None:
-                    found[old, new] = listings.difference(before, after)
+                    found[old, new] = listings.difference(before, after, is_code=new in of_code)
         return found
 
     def close(self) -> None:

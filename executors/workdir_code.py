@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from cluster_reconciler.executors import fingerprints
 from cluster_reconciler.executors.copied_files import matcher, run_git
-from cluster_reconciler.executors.listings import NOT_COUNTED, Listing
+from cluster_reconciler.executors.listings import NOT_COUNTED, Listing, is_of_an_editor
 from cluster_reconciler.executors.named_inputs import above
 from cluster_reconciler.executors.node.trees.listing import version_of
 from cluster_reconciler.executors.patterns import lazy_pattern
@@ -191,6 +191,8 @@ def gaps_of(
 
     def counts(path: str) -> bool:
         if path in listing or os.path.normpath(f"{real}/{path}") in fingerprints.shape_files:
+            return False
+        if is_of_an_editor(path, is_code=True):
             return False
         path = path.removesuffix("/")
         return not (is_left_out(path) or any(map(is_environment, (*above(path), path))))

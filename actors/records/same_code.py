@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 
 from cluster_reconciler.executors import copied_files, fingerprints
+from cluster_reconciler.executors.listings import is_of_an_editor
 from cluster_reconciler.executors.node.keeper.logs import write_atomically
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers import started_files
@@ -98,7 +99,8 @@ class SameCode:
             # A file was edited before it became a shape file.
             real = os.path.realpath(folder)
             changed = {os.path.join(real, path) for path in self.changed_between(old, latest)}
-            if changed and changed.issubset(record.shape_files or ()):
+            edited = {path for path in changed if not is_of_an_editor(path, is_code=True)}
+            if changed and edited.issubset(record.shape_files or ()):
                 self._keep(record, [(old, latest)])
                 return True
             return False
