@@ -12,6 +12,7 @@ import json
 import os
 import pickle
 import re
+import shlex
 import sys
 import warnings
 from collections.abc import Callable, Mapping
@@ -32,7 +33,7 @@ from cluster_reconciler.actors.functions.errors import (
     UntrustedValue,
 )
 from cluster_reconciler.executors.node.call import ARRAY_KINDS, FAILED, OUTCOME
-from cluster_reconciler.executors.node.trust import why_foreign
+from cluster_reconciler.executors.node.trust import NO_MODES, VARIABLE, ignores_modes, why_foreign
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.reads import UNSEEN, Reads
 
@@ -101,8 +102,10 @@ def read_outcome(
     except OSError as error:
         raise CallLost(f"the call has left no outcome in {folder}: {error.strerror}") from None
     with file:
-        if is_found and why_foreign(path, os.fstat(file.fileno())):
-            trust = False
+        foreign = ""
+        if trust and is_found:
+            foreign = why_foreign(path, os.fstat(file.fileno()))
+            trust = not foreign
         try:
             head = msgspec.convert(json.loads(file.readline()), _Head)
         except (ValueError, msgspec.ValidationError, RecursionError):
@@ -121,9 +124,7 @@ def read_outcome(
         if not (trust or head.plain):
             kind = _shown(head.type).rpartition(":")[2]
             raise UntrustedValue(
-                f"a rented machine or another user has given a {kind} that is not plain data, and "
-                "unpickling it could run any code here; pass trust=True, or call load() on this "
-                f"exception.  The value is kept in {path}",
+                _refusal(kind, path, foreign),
                 path,
                 partial(read_outcome, folder, key, classes, trust=True),
             )
@@ -131,6 +132,21 @@ def read_outcome(
             return _unpickled(file, classes) if trust else _from_plain(head.plain)
         except Exception as error:
             raise NotPicklable(f"the value in {path} cannot be loaded here: {error!r}") from error
+
+
+def _refusal(kind: str, path: str, foreign: str) -> str:
+    """Explain why a value is not unpickled.  `foreign` says why its file is foreign, if it is."""
+    folder = os.path.dirname(os.path.abspath(path))
+    cause = f"a rented machine or another user has given a {kind} that is not plain data"
+    remedy = "pass trust=True"
+    if foreign:
+        why = NO_MODES if ignores_modes(folder) else foreign
+        cause = f"an earlier call's {kind} is not plain data, its file is not trusted because {why}"
+        remedy += f", set {VARIABLE}={shlex.quote(os.path.dirname(folder))}"
+    return (
+        f"{cause}, and unpickling it could run any code here; {remedy}, or call load() on this "
+        f"exception.  The value is kept in {path}"
+    )
 
 
 def _shown(text: str) -> str:

@@ -20,6 +20,7 @@ from cluster_reconciler.actors.swarm.listener import SwarmListener
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.provider import Provider, ProviderError
+from cluster_reconciler.executors.providers.state_dir import open_state_advice
 from cluster_reconciler.messages import ClusterShape
 
 Started = TypeVar("Started")
@@ -63,6 +64,8 @@ def start_for_up(
 
 def begin_guarded(launch: Launch, store: RunStore | None) -> RunningCluster:
     """Start the cluster of a run whose service has prepared the store, and writes the logs."""
+    if advice := open_state_advice():
+        logger.warning("{}", advice)
     path = store.path if store else None
     return guarded(partial(launch.begin, store), launch.shape.run_id, launch.providers, path)
 

@@ -15,6 +15,7 @@ import stat
 
 VARIABLE = "CLUSTER_RECONCILER_TRUST"
 """The environment variable that lists files and folders which are never foreign, as PATH does."""
+NO_MODES = "its file system shows every file as writable by anybody"
 MOUNTS = "/proc/self/mounts"
 CONTAINER_MARKS = ("/.dockerenv", "/run/.containerenv", "/run/secrets/kubernetes.io")
 _WITHOUT_OWNERS = (
@@ -55,9 +56,8 @@ def secure_state_folder(path: str) -> tuple[str, str]:
     The second text says how this user can repair it, or is "" if only another user can.  Both are
     "" if the folder can be used or created.
     """
-    above = os.path.dirname(path)
     try:
-        if not _is_listed(path) and (fault := _fault_of_folder_above(above)):
+        if not _is_listed(path) and (fault := _fault_of_place(path)):
             return fault
         facts = os.stat(path)
         if why := _why_of_another_user(path, facts):
@@ -73,6 +73,26 @@ def secure_state_folder(path: str) -> tuple[str, str]:
     return why_foreign(path) if os.path.isdir(path) else "", ""
 
 
+def can_be_swapped(path: str) -> bool:
+    """Return whether anybody may put something else in the place of `path`, unless it is listed."""
+    above = os.path.dirname(path)
+    try:
+        return _lets_anybody_swap(above, os.stat(above)) and not _is_listed(path)
+    except OSError:
+        return False
+
+
+def ignores_modes(folder: str) -> bool:
+    """Return whether even something that is made private in `folder` shows as open to anybody.
+
+    That explains a refusal, but is no reason for trust: such a mount may really let anybody write.
+    """
+    try:
+        return bool(_sample_in(folder).st_mode & stat.S_IWOTH)
+    except OSError:
+        return False
+
+
 def why_foreign_below(named: str, path: str) -> str:
     """Return why `path` is foreign, which this program keeps below the folder `named`.
 
@@ -81,11 +101,8 @@ def why_foreign_below(named: str, path: str) -> str:
     """
     if not (why := why_foreign(path)):
         return ""
-    sample = os.path.join(named, f".owner-{os.urandom(8).hex()}")
     try:
-        os.mkdir(sample, 0o700)
-        own = os.lstat(sample)
-        os.rmdir(sample)
+        own = _sample_in(named)
         link, target = os.lstat(path), os.stat(path)
     except OSError:
         return why
@@ -108,23 +125,58 @@ def make_private(folder: str | os.PathLike[str]) -> None:
     os.makedirs(folder, 0o700, exist_ok=True)
 
 
-def _fault_of_folder_above(above: str) -> tuple[str, str] | None:
-    """Return why a stranger could swap a state folder in `above`, and how to repair that.
+def _fault_of_place(path: str) -> tuple[str, str] | None:
+    """Return why a stranger may have swapped the state folder `path`, and how to repair that.
 
-    The owner of `above` can swap it too.  That is accepted of a group's or a service's folder, but
-    not of one that anybody could have made.  Raises OSError.
+    The owner of the folder above can swap it too.  That is accepted of a group's or a service's
+    folder, but not of one that anybody could have made.  Raises OSError.
     """
+    above = os.path.dirname(path)
     facts = os.stat(above)
     is_anybodys = os.stat(os.path.dirname(above)).st_mode & stat.S_IWOTH
     if is_anybodys and _why_of_another_user(above, facts):
         return f"{above} belongs to another user", ""
-    is_open = facts.st_mode & stat.S_IWOTH and not facts.st_mode & stat.S_ISVTX
-    if is_open and not _has_no_real_owner(above, facts):
-        import shlex  # noqa: PLC0415 - only a refusal needs it
+    if not _lets_anybody_swap(above, facts):
+        return None
+    try:
+        return _fault_in_open_place(path)
+    except OSError as error:
+        return f"anybody may replace what is in {above}, and it is unusable ({error.strerror})", ""
 
-        repair = f"run `chmod +t {shlex.quote(above)}`" if facts.st_uid == os.geteuid() else ""
-        return f"anybody may replace what is in {above}", repair
+
+def _fault_in_open_place(path: str) -> tuple[str, str] | None:
+    """Check a state folder that anybody may rename, and create it if necessary.  Raises OSError."""
+    above = os.path.dirname(path)
+    if not os.path.lexists(path):
+        os.makedirs(path, 0o700, exist_ok=True)  # Or a stranger could make it after this check.
+    facts = os.stat(path)
+    if facts.st_mode & stat.S_IWOTH and ignores_modes(above):
+        return NO_MODES, "set XDG_STATE_HOME to a folder on another file system"
+    if why := _why_of_another_user(path, facts):
+        return why, ""
+    if facts.st_uid != os.geteuid():
+        return f"anybody may replace what is in {above}", ""
+    if facts.st_mode & 0o077:
+        # A stranger may have filled another open folder of this user, and given it this name.
+        for name in os.listdir(path):
+            if why_foreign(os.path.join(path, name)):
+                why = f"another user may have written {name!a} in it"
+                return why, "if you trust what it holds, close it with `chmod 700`"
     return None
+
+
+def _lets_anybody_swap(folder: str, facts: os.stat_result) -> bool:
+    is_open = facts.st_mode & stat.S_IWOTH and not facts.st_mode & stat.S_ISVTX
+    return bool(is_open) and not _has_no_real_owner(folder, facts)
+
+
+def _sample_in(folder: str) -> os.stat_result:
+    """Return how a private folder of this user looks in `folder`.  Raises OSError."""
+    sample = os.path.join(folder, f".owner-{os.urandom(8).hex()}")
+    os.mkdir(sample, 0o700)
+    facts = os.lstat(sample)
+    os.rmdir(sample)
+    return facts
 
 
 def _entry_of_another_user(folder: str) -> str:

@@ -35,6 +35,20 @@ def foreign_state_refusal() -> str:
     return _refusal_of(folder)
 
 
+def open_state_advice() -> str:
+    """Return how to protect a state directory that anybody may replace, or "" if nobody may."""
+    import shlex  # noqa: PLC0415  # only a reconciler needs it
+
+    with suppress(Exception):  # Without a home there is none; see `_error` for the class.
+        folder = _location()
+        if trust.can_be_swapped(str(folder)):
+            return (
+                f"any user of this machine may replace the state directory {folder}; to prevent "
+                f"that, run `chmod +t {shlex.quote(str(folder.parent))}` as that folder's owner"
+            )
+    return ""
+
+
 def _refusal_of(folder: Path) -> str:
     why, repair = trust.secure_state_folder(str(folder))
     if not why:

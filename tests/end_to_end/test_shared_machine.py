@@ -351,21 +351,27 @@ def test_a_strangers_state_directory_starts_nothing_and_the_refusal_leads_to_its
     assert machine.run("down", **trusted)[0] == 0
 
 
-@pytest.mark.parametrize("fault", ["entry", "owner above", "mode above"])
+@pytest.mark.parametrize("fault", ["entry", "owner above"])
 def test_an_own_state_directory_that_the_stranger_could_change_is_refused(machine, fault):
     machine.mine.chmod(0o1777)
     if fault == "entry":
         machine.state.chmod(0o777)
         assert as_stranger("mkdir", machine.state / "runs").returncode == 0
         way_out = "move 'runs' out of it"
-    elif fault == "owner above":
+    else:
         os.chown(machine.state.parent, STRANGER, STRANGER)
         way_out = "set XDG_STATE_HOME"
-    else:
-        machine.state.parent.chmod(0o777)
-        way_out = f"`chmod +t {machine.state.parent}`"
 
     code, said = machine.run("ps", HOME="/")
 
     assert code == 2
     assert way_out in said
+
+
+def test_a_job_runs_with_one_line_of_advice_if_anybody_may_write_above_the_state(machine):
+    machine.state.parent.chmod(0o777)
+
+    code, said = machine.run("run", "--", "true")
+
+    assert code == 0
+    assert said.count(f"`chmod +t {machine.state.parent}`") == 1

@@ -1,20 +1,25 @@
 """Which files are foreign, with real owners and a simulated table of mounts."""
 
 import os
+import pickle
+from pathlib import Path
 
 import pytest
 
-from cluster_reconciler import RequestRefused, connect
+from cluster_reconciler import RequestRefused, UntrustedValue, connect
 from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.control.run_dir.found import admitted
+from cluster_reconciler.actors.functions.outcomes import read_outcome
 from cluster_reconciler.actors.shapes.syntax.reading import read_document
 from cluster_reconciler.executors.node import trust
+from cluster_reconciler.executors.node.call import OUTCOME
 from cluster_reconciler.executors.node.directories import NodeDirectories
 from cluster_reconciler.executors.node.keeper.life import LIFE_FILE
 from cluster_reconciler.executors.node.shared_directories import SharedDirectories
 from cluster_reconciler.executors.providers.state_dir import (
     default_state_dir,
     foreign_state_refusal,
+    open_state_advice,
     user_text,
 )
 
@@ -184,19 +189,72 @@ def test_a_state_directory_is_refused_here_and_on_hosts_if_another_user_has_a_pa
     assert (state / "machines").is_dir()
 
 
-@pytest.mark.parametrize(("owner", "way_out"), [(0, "`chmod +t "), (OTHER, "set XDG_STATE_HOME")])
-def test_a_state_directory_that_anybody_can_swap_is_refused_with_a_way_out(
-    tmp_path, owner, way_out
-):
+@pytest.fixture
+def state(tmp_path):
+    """The path of a missing state directory, in a folder of mode 777."""
     (above := tmp_path / "state").mkdir()
-    os.chown(above, owner, owner)
     above.chmod(0o777)
+    return above / "cluster-reconciler"
 
-    assert way_out in foreign_state_refusal()
-    with pytest.raises(PermissionError, match="anybody may replace"):
-        SharedDirectories(None).claim("node", {}, None)
-    above.chmod(0o1777)
-    assert foreign_state_refusal() == ""
+
+@pytest.mark.parametrize("owner_above", [0, OTHER])
+@pytest.mark.parametrize("mode", [None, 0o700, 0o777])
+def test_an_own_state_directory_in_an_open_folder_is_used_with_advice(state, owner_above, mode):
+    os.chown(state.parent, owner_above, owner_above)
+    if mode:
+        (state / "runs").mkdir(0o700, parents=True)
+        state.chmod(mode)
+
+    assert foreign_state_refusal() == SharedDirectories(None).refusal() == ""
+    assert state.stat().st_mode & 0o777 == 0o700
+    assert f"`chmod +t {state.parent}`" in open_state_advice()
+    state.parent.chmod(0o1777)
+    assert open_state_advice() == ""
+
+
+@pytest.mark.parametrize("put", ["their folder", "link", "broken link", "my open folder"])
+def test_what_a_stranger_can_put_in_the_place_of_the_state_directory_is_refused(state, put):
+    default_state_dir().rename(state.with_name("aside"))
+    if put == "my open folder":
+        made(state / "file", mode=0o666)
+        state.chmod(0o755)
+    elif put == "their folder":
+        state.mkdir(0o700)
+        os.chown(state, OTHER, OTHER)
+    else:
+        state.symlink_to("aside" if put == "link" else "missing")
+        os.lchown(state, OTHER, OTHER)
+
+    assert "is not used" in foreign_state_refusal()
+    assert "is not used" in SharedDirectories(None).refusal()
+
+
+@pytest.fixture
+def _without_modes(monkeypatch):
+    mkdir = os.mkdir
+    monkeypatch.setattr(os, "mkdir", lambda path, _: (mkdir(path), Path(path).chmod(0o777)))
+
+
+@pytest.mark.usefixtures("_without_modes")
+def test_a_state_directory_on_a_disk_without_modes_is_used_only_if_listed(state, monkeypatch):
+    refusal = foreign_state_refusal()
+    monkeypatch.setenv(trust.VARIABLE, str(state))
+
+    assert trust.NO_MODES in refusal and "chmod" not in refusal
+    assert foreign_state_refusal() == open_state_advice() == ""
+
+
+@pytest.mark.usefixtures("_without_modes")
+def test_an_outcome_on_a_disk_without_modes_is_unpickled_only_if_listed(tmp_path, monkeypatch):
+    file = Path(made(tmp_path / "call-0" / OUTCOME, mode=0o777))
+    file.write_bytes(b'{"key": "k", "kind": "returned"}\n' + pickle.dumps(range(3)))
+
+    with pytest.raises(UntrustedValue, match=trust.NO_MODES) as refused:
+        read_outcome(file.parent, "k", {}, trust=True, is_found=True)
+    monkeypatch.setenv(trust.VARIABLE, str(tmp_path))
+
+    assert f"{trust.VARIABLE}={tmp_path}," in str(refused.value)
+    assert read_outcome(file.parent, "k", {}, trust=True, is_found=True) == range(3)
 
 
 @pytest.mark.parametrize("kind", [NodeDirectories, SharedDirectories])
