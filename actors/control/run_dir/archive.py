@@ -3,6 +3,7 @@
 import os
 import shutil
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
@@ -49,7 +50,25 @@ def is_archived(folder: NamedRun) -> bool:
 
 def ended_at(folder: NamedRun) -> float:
     """Return when an archived run ended, in seconds since the epoch."""
-    return int(folder.path.name.partition(".")[0]) / 1e9
+    times = folder.path.name.split(".")[:-1]
+    if len(times) == 2 and times[1].isdecimal():
+        return int(times[1]) / 1e9
+    return sorts_at_ns(folder) / 1e9
+
+
+def sorts_at_ns(folder: NamedRun) -> int:
+    """Return the time by which archived runs are ordered, and from which they expire."""
+    return int(folder.path.name.partition(".")[0])
+
+
+def archived_name(folder: RunFolder, now_ns: int, earlier: Iterable[RunFolder]) -> str:
+    """Return the name END.ID, which a run that ends now gets in the archive.
+
+    If the clock was set back, it is ORDER.END.ID, so that it still follows the `earlier` runs.
+    """
+    name = f"{now_ns}.{folder.path.name}"
+    last_ns = max(map(sorts_at_ns, earlier), default=0)
+    return name if now_ns > last_ns else f"{last_ns + 1}.{name}"
 
 
 def id_of(folder: NamedRun) -> str:
@@ -93,7 +112,7 @@ def _unexpired(root: Path) -> list[Path]:
 
 def has_expired(folder: RunFolder) -> bool:
     """Return whether an archived run has been kept for long enough."""
-    return ended_at(folder) < time.time() - KEPT_FOR.total_seconds()
+    return sorts_at_ns(folder) / 1e9 < time.time() - KEPT_FOR.total_seconds()
 
 
 def leads_to_old_path(folder: RunFolder) -> bool:

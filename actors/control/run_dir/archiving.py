@@ -10,6 +10,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.run_dir.archive import (
+    archived_name,
     ended_runs,
     has_expired,
     leads_to_old_path,
@@ -54,7 +55,7 @@ def archive(folder: RunFolder) -> None:
         is_due = number >= RUNS_MAX or size > BYTES_MAX or has_expired(past)
         if is_due and not leads_to_old_path(past) and _secure_results(past):
             shutil.rmtree(past.path, ignore_errors=True)
-    target = root / f"{time.time_ns()}.{folder.path.name}"
+    target = root / archived_name(folder, time.time_ns(), earlier)
     try:
         root.mkdir(0o700, exist_ok=True)
         folder.path.rename(target)

@@ -18,7 +18,7 @@ from cluster_reconciler.actors.control.api.reports import (
     RunStatus,
     SpendView,
 )
-from cluster_reconciler.actors.control.run_dir.archive import ended_at, ended_runs, id_of
+from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of, sorts_at_ns
 from cluster_reconciler.actors.control.run_dir.folder import (
     ENDED_RUNS,
     Origin,
@@ -240,10 +240,18 @@ def past_runs(directory: Path | None) -> list[RunFolder | RecordedSource]:
         for start in reversed(records.starts)
         if (start.record.id, os.path.realpath(start.project)) not in known
     )
+    last = {(start.file, start.record.run): start.record.id for start in records.starts}
+    followed = {start.record.id for start in records.starts}.difference(last.values())
 
     def end_of(files: RunFolder | RecordedSource) -> datetime:
-        start, at = start_of(files), datetime.fromtimestamp(ended_at(files), UTC)
-        return records.ordered_time(start.id, at) if start else at
+        at = datetime.fromtimestamp(sorts_at_ns(files) / 1e9, UTC)
+        start = start_of(files)
+        if start is None:
+            return at
+        if start.id in followed:
+            # The next start is put behind the recorded times, and the archive's is later.
+            at = start.ended_at or start.began_at
+        return records.ordered_time(start.id, at)
 
     return sorted([*archived, *recorded], key=end_of, reverse=True)
 
