@@ -106,7 +106,13 @@ class OutputsEdited(Struct, frozen=True, gc=False, tag=True):
     """A file in the job's fetched outputs differs from what the job produced."""
 
 
-Reason = Change | OldCheckpoint | OutputsGone | OutputsEdited
+class RowRemoved(Struct, frozen=True, gc=False, tag=True):
+    """The table of the `matrix` no longer has the job's row, which was edited or deleted."""
+
+    table: str
+
+
+Reason = Change | OldCheckpoint | OutputsGone | OutputsEdited | RowRemoved
 
 Part = Literal[
     "code",

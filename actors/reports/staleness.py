@@ -24,6 +24,7 @@ from cluster_reconciler.messages.verdicts import (
     OutputsEdited,
     OutputsGone,
     Reason,
+    RowRemoved,
     SettingChanged,
     Stale,
     Verdict,
@@ -86,6 +87,8 @@ def reason_text(reason: Reason | Along) -> str:  # noqa: PLR0912 - one arm for e
             return PARTLY_GONE if is_partial else GONE
         case OutputsEdited():
             return "its outputs were edited"
+        case RowRemoved(table):
+            return f"its row is no longer in {table}"
         case Along(group, cause):
             return _ALONG[cause].format(group)
         case _:

@@ -21,6 +21,7 @@ from cluster_reconciler.actors.control.run_dir.recorded import kept_logs, record
 from cluster_reconciler.actors.control.run_dir.results import with_accounts
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles
 from cluster_reconciler.actors.logs.scalars import Printed
+from cluster_reconciler.actors.records.edited_tables import table_edits
 from cluster_reconciler.actors.records.groups import sources_in
 from cluster_reconciler.actors.records.judge import FreshnessJudge, notices_of, sources_by_group
 from cluster_reconciler.actors.records.live import NOT_FETCHED
@@ -84,7 +85,12 @@ class StartJudge:
             return dict.fromkeys(start.jobs, _UNKNOWN)
         verdicts = assessment.verdicts
         if is_last:
-            self.warnings += (text for text in notices_of(assessment) if text not in self.warnings)
+            notices = notices_of(assessment)
+            for edit in table_edits(wanted, shape) if shape else ():
+                verdicts |= edit.outdated(verdicts)
+                if edit.added:
+                    notices.append(edit.notice())
+            self.warnings += (text for text in notices if text not in self.warnings)
         had_steps = any(group.after for group in start.record.groups)
         if shape and (had_steps or any(group.after for group in shape.groups)):
             # A later step is also stale if its `after`, or the matrix before it, has been edited.
