@@ -435,6 +435,8 @@ class Supervisor:
             service.stored, desired.file, lambda: service.status(desired)
         )
         may_exit = (settings.is_detached or settings.is_slurm_job) and not settings.stays
+        if desired.provisioning.is_deciding:  # Later passes never refuse a start.
+            return False
         return is_done and may_exit and service.retire()
 
     def _submit(

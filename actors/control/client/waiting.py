@@ -250,7 +250,7 @@ def wait_after(
         began = time.monotonic()
         status = run.status()
         pause = max(POLL_S, 5 * (time.monotonic() - began))
-        why = status.stalled
+        why = status.stalled or _why_stuck_between_passes(status)
         jobs = {job.node for job in jobs_of(status)}
         events = run.report_events(news)
         crash = trials.why_failed(status, events) if until_healthy else None
@@ -282,6 +282,15 @@ def wait_after(
         if (left := deadline - time.monotonic()) <= 0:
             raise _late_start(status, until_healthy=until_healthy)
         time.sleep(min(pause, 2.0, left))
+
+
+def _why_stuck_between_passes(status: RunStatus) -> str | None:
+    """Return why Slurm will never start a node, if no reconciler is there to say so."""
+    if status.run.scheduled and status.run.pid is None:
+        for node in status.nodes:
+            if node.wait_kind == WaitKind.NEVER_STARTS:
+                return f"{node.node} waits for {node.waits_for}"
+    return None
 
 
 def _wait_for_submissions(run: Connection, status: RunStatus, deadline: float) -> RunStatus:

@@ -42,6 +42,13 @@ class ProvisioningErrors:
         self._errors: dict[str, _ProvisioningError] = {}
         self._reported: set[str] = set()
         self._next_look = 0.0
+        self._judged_at = 0.0
+
+    @property
+    def is_deciding(self) -> bool:
+        """Return whether an error may end the run, and `look()` has not judged it yet."""
+        errors = self._errors.copy().values()
+        return not self.goes_on and any(error.since > self._judged_at for error in errors)
 
     def hear(self, event: ClusterEvent, cluster: RunningCluster) -> None:
         """Record whether the event shows a node failing to get a machine, or a node working.
@@ -92,6 +99,7 @@ class ProvisioningErrors:
         self._reported &= {error.cause for error in blocked.values()}
         if not blocked or monotonic() < min(b.since for b in blocked.values()) + GRACE_S:
             return
+        self._judged_at = monotonic()
         lifecycles = {group.group_id: group.boot.lifecycle for group in cluster.shape.groups}
         gangs = {name for name, lifecycle in lifecycles.items() if lifecycle and lifecycle.together}
         groups = {node.group for node in status.nodes if node.node in blocked}
