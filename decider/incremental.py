@@ -163,12 +163,12 @@ class IncrementalReconciler:
         """
         self._stops: _Heap[datetime] = _Heap(self._stopping)
         self._groups = Groups()
-        self._views: dict[NodeGroupId, tuple[GangStep, bool, tuple[bool, bool]]] = {}
+        self._views: dict[NodeGroupId, tuple[GangStep, tuple[bool, bool], tuple[bool, bool]]] = {}
         """A summary of each group at the last plan.  When it changes, all of the group's nodes are
         planned again.
 
-        It holds the gang's next step, whether the jobs in `after` are done, and whether checkpoints
-        or the results of gang members remain to be collected.
+        It holds the gang's next step, whether the jobs in `after` are done, whether `max_failures`
+        is reached, and whether checkpoints or the results of gang members remain to be collected.
         """
         self._kept_lives: set[LogicalNodeId] = set()
         """The nodes with a cached decision that have a `Lifecycle`, such as jobs.  The check for
@@ -369,7 +369,8 @@ class IncrementalReconciler:
         ):
             is_owed = bool(groups.count(name, Condition.OWES_CHECKPOINTS))
             awaits = is_owed, bool(groups.count(name, Condition.UNHEARD))
-            view = groups.step(name, desired), not groups.awaited_jobs(name, desired), awaits
+            bars = bool(groups.awaited_jobs(name, desired)), groups.is_halted(name, desired)
+            view = groups.step(name, desired), bars, awaits
             if self._views.get(name) != view:
                 self._views[name] = view
                 self._open |= dict.fromkeys(groups.members[name])

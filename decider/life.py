@@ -243,6 +243,8 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
     """How this member of a gang has lost its work at a wall time since its command last started.
     If all members have, the gang has used up a try.
     """
+    lacks: tuple[str, ...] = ()
+    """The required outputs that the command has not made, although it has exited with 0."""
 
     @property
     def is_owed_a_rerun(self) -> bool:
@@ -279,6 +281,11 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
         return self.end is not None and self.end.is_unfit
 
     @property
+    def is_withdrawn(self) -> bool:
+        """Return whether this start was taken back from a scheduler's queue before it began."""
+        return self.end is not None and self.end.is_unfit and self.end.cause is EndCause.STOPPED
+
+    @property
     def has_succeeded(self) -> bool:
         """Return whether a job's command has exited with 0."""
         return not self.is_setup and self.end is not None and self.end.result is JobResult.SUCCEEDED
@@ -288,14 +295,16 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
         """Return whether the job's command has exited with 0, and nothing has failed the job since,
         such as the loss of its outputs.
         """
-        return self.has_succeeded and self.outcome is not JobResult.FAILED
+        return self.has_succeeded and self.outcome is not JobResult.FAILED and not self.lacks
 
     @property
     def outcome(self) -> JobResult | None:
         """Return the job's result as users see it: FAILED if its outputs could not be
-        downloaded.
+        downloaded, or if it lacks a required one.
         """
-        return JobResult.FAILED if self.result and type(self.fetch) is NotFetched else self.result
+        if self.result and (self.lacks or type(self.fetch) is NotFetched):
+            return JobResult.FAILED
+        return self.result
 
     @property
     def duration(self) -> timedelta | None:
@@ -321,7 +330,7 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
         Return "" if the job has to start from scratch.
         """
         saved = self.saved_to or ("" if self.is_torn else self.fetched_to or self.resumes)
-        if self.result is JobResult.SUCCEEDED:
+        if self.result is JobResult.SUCCEEDED and not self.lacks:
             saved = self.saved_to if type(self.fetch) is NotFetched else ""
         return "" if self.is_discarded else saved
 

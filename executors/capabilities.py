@@ -120,6 +120,10 @@ class Capabilities(Struct, frozen=True):
     machines.  It returns the cause and the remedy if not, and otherwise "".  It may skip a group
     whose own request for machines would show the cause at once.
     """
+    withdraw_start: Callable[[AttemptIdentity], None] | None = None
+    """The provider's optional method that ends a queued job's life, unless its command has begun.
+    It must neither block nor raise.
+    """
     lacks_shared_disk: bool = False
     """Whether the provider has found that its jobs do not see the disk that should keep results."""
     links_inputs: bool = False
@@ -142,6 +146,7 @@ class Capabilities(Struct, frozen=True):
             first_offers=getattr(provider, "first_offers", None),
             send_unread_to=getattr(provider, "send_unread_to", None),
             why_never_starts=getattr(provider, "why_never_starts", None),
+            withdraw_start=getattr(provider, "withdraw_start", None),
             lacks_shared_disk=bool(getattr(provider, "lacks_shared_disk", False)),
             links_inputs=bool(getattr(provider, "links_inputs", False)),
             reads_ended_machines=bool(getattr(provider, "reads_ended_machines", False)),

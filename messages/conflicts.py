@@ -53,11 +53,33 @@ def lifecycle_of(group: RunNodeGroupSpec) -> Lifecycle:
     return group.boot.lifecycle or Lifecycle()
 
 
+def _of_failures(lifecycle: Lifecycle) -> Iterator[tuple[str, str, str]]:
+    if lifecycle.max_failures is not None:
+        key = "max_failures"
+        if lifecycle.max_failures < 1:
+            yield key, f"{key} is {lifecycle.max_failures}", "it must be at least 1"
+        elif lifecycle.together:
+            yield key, "a gang begins and fails as one", f"remove {key} or together"
+        elif not lifecycle.is_job:
+            yield key, "a service never fails for good", f"add {_MAKE_A_JOB}"
+    if lifecycle.require_outputs:
+        key = "require_outputs"
+        if not lifecycle.is_job:
+            yield key, "a service has no result", f"add {_MAKE_A_JOB}"
+        elif not lifecycle.outputs:
+            remedy = f'name them, such as outputs = ["model.pt"], or remove {key}'
+            yield key, "this group has no outputs", remedy
+        elif lifecycle.together:
+            remedy = f"remove {key}, and let the member that writes a file check it"
+            yield key, "the members of a gang need not all write its outputs", remedy
+
+
 def _within(group: RunNodeGroupSpec) -> Iterator[tuple[str, str, str]]:
     lifecycle = lifecycle_of(group)
     if lifecycle.is_job and not group.boot.start_swactor_command.strip():
         key = "matrix" if group.matrix else "restart"
         yield key, "a job needs a command", f"add one, or remove {key}"
+    yield from _of_failures(lifecycle)
     if group.after and group.boot.lifecycle is None:
         yield "after", "after needs a lifecycle", "give its boot one, such as Lifecycle()"
     if group.parallel is not None:

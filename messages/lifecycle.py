@@ -105,6 +105,10 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
     """The variables of the `matrix` whose values name a file or folder that belongs to the row."""
     row_folder: str = ""
     """The absolute local path at which those values begin.  `Group` and the loader fill it in."""
+    require_outputs: bool = False
+    """Whether a job that exits with 0 has failed if it lacks its results.  See `lacking`."""
+    max_failures: int | None = None
+    """How many of the group's tasks may fail for good before no further one begins."""
 
     def __hash__(self) -> int:
         """Hash only `retries`.  The default hash would fail on the dict `inputs`, and existing
@@ -189,6 +193,17 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         spellings = self.summary, self.summary.translate(_AS_TEXT)
         return tuple(path for path in missing if path not in spellings)
 
+    def lacking(self, missing: tuple[str, ...]) -> tuple[str, ...]:
+        """Return those of the `missing` entries of `outputs` that `require_outputs` insists on.
+
+        A glob may match nothing, as long as another of the main outputs exists.
+        """
+        required = self.main_outputs or self.outputs
+        absent = tuple(path for path in required if path in missing)
+        if absent == required:
+            return absent
+        return tuple(path for path in absent if _is_plain_name(path))
+
     def with_values(self, row: Row) -> "Lifecycle":
         """Return the settings of one task, with its matrix values filled into the paths."""
         if not row or "$" not in "".join(self.outputs):
@@ -228,6 +243,8 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
             summary="",
             scalars={},
             final_exit_codes=(),
+            require_outputs=False,
+            max_failures=None,
             matrix_files=self.matrix_files and self.matrix_files.of_one_task(),
             matrix_table="",
             requirements="",
@@ -260,6 +277,13 @@ def filled_path(path: str, row: Row) -> str:
 def has_wildcard(path: str) -> bool:
     """Return whether the path is a glob."""
     return "*" in path or "?" in path or "[" in path
+
+
+def _is_plain_name(path: str) -> bool:
+    """Return whether the path has no wildcard, apart from the escaped ones of a task's values."""
+    for escaped in _AS_TEXT.values():
+        path = path.replace(escaped, "")
+    return not has_wildcard(path)
 
 
 def filled_summary(summary: str, row: Row) -> str:

@@ -156,6 +156,8 @@ class LifeEnd(Struct, frozen=True, gc=False, omit_defaults=True):
 
     Nothing has run on the machine, and `cause` is START.  The node moves to another machine without
     using up a retry.  With `is_last`, the machine counts as unusable, which bounds such moves.
+
+    If `cause` is STOPPED, the start was withdrawn while the machine was still queued.
     """
     is_last: bool = False
     """Whether the machine itself has ended or is about to, as at a scheduler's time limit.

@@ -9,6 +9,7 @@ _EXIT = lazy_pattern(
 """Matches the report of an exit whose quoted line is longer than a reference to it would be.  The
 host is no part of the cause.
 """
+_ANY_EXIT = lazy_pattern(r"(exited with code [1-9].*?)(?: \((?:on|restart) [^()]*\))*$")
 REMEMBERED_MAX = 1000
 REFERENCES_MAX = 20
 """Limits how often a repeated error is shortened to "same as NODE".
@@ -22,6 +23,16 @@ class RepeatedCauses:
 
     def __init__(self) -> None:
         self._printed: dict[str, tuple[str, str, int]] = {}
+        self._first_with: dict[tuple[str, str], str] = {}
+
+    def is_shared(self, text: str, node: str, group: str) -> bool:
+        """Return whether another node of the group has exited with the cause that `text` quotes."""
+        match = _ANY_EXIT.search(text)
+        if match is None:
+            return False
+        if len(self._first_with) >= REMEMBERED_MAX:
+            self._first_with.clear()
+        return self._first_with.setdefault((group, match[1]), node) != node
 
     def shortened(self, text: str, node: str, when: str = "") -> str:
         """Return `text`, with a cause that was printed before replaced by a reference.

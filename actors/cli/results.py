@@ -12,7 +12,13 @@ from cluster_reconciler.actors.cli import exit_codes
 from cluster_reconciler.actors.cli.output import aligned
 from cluster_reconciler.actors.cli.repeated_causes import RepeatedCauses
 from cluster_reconciler.actors.control.api.costs import why_out_of_budget
-from cluster_reconciler.actors.control.api.jobs import jobs_of, short_path, tally, why_unsuccessful
+from cluster_reconciler.actors.control.api.jobs import (
+    count_incomplete,
+    jobs_of,
+    short_path,
+    tally,
+    why_unsuccessful,
+)
 from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
 from cluster_reconciler.actors.control.api.short_status import unlisted_in
 from cluster_reconciler.actors.control.api.stale_jobs import notes_of, stale_lines
@@ -81,7 +87,9 @@ def result_lines(
 def result_text(status: RunStatus) -> str:
     """Return the table of jobs, followed by a line that counts them by state."""
     lines = result_lines(status, numbers=_numbers_of(status))
-    return "\n".join([*lines, tally(node.state for node in jobs_of(status))])
+    jobs = jobs_of(status)
+    last = tally((node.state for node in jobs), count_incomplete(jobs, status.groups))
+    return "\n".join([*lines, last])
 
 
 def _numbers_of(status: RunStatus) -> dict[str, "JobRow"]:

@@ -5,11 +5,12 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.reports.accounts import accounts_of
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
-from cluster_reconciler.actors.reports.life_status import why_skipped
+from cluster_reconciler.actors.reports.life_status import why_barred, why_skipped
 from cluster_reconciler.decider import ExpandedShape, ManagedNode
 from cluster_reconciler.decider.state import DESTROYED
 from cluster_reconciler.messages import LogicalNodeId, LogicalNodeSpec, NodeAttemptId, NodeGroupId
 from cluster_reconciler.messages.accounts import JobAccount
+from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.pools import is_pool
 
 _NOT_BEGUN = JobAccount(outcome="started")
@@ -26,6 +27,9 @@ class JobEnds:
         self._plan = driver.planning.latest
         self._changed = {*driver.state.nodes, *driver.desired.stopped}
         self._skipped: dict[NodeGroupId, str] = {}
+        self.halted: list[NodeGroupId] = []
+        self.barred: set[LogicalNodeId] = set()
+        """The tasks that `max_failures` keeps from beginning.  Any thread may look one up."""
         self._reported: dict[LogicalNodeId, tuple[int | None, str | None]] = {}
         self._draining_gangs: set[LogicalNodeId] = set()
 
@@ -39,6 +43,7 @@ class JobEnds:
         names, self._changed = self._changed, set()
         if earlier.lives or driver.desired.lives:
             names |= self._changed_from_outside(earlier)
+            names |= self._note_barred(names, earlier)
         if not driver.state.nodes:
             names, self._draining_gangs = names | self._draining_gangs, set()
         ended = self._without_machine(names, earlier)
@@ -73,6 +78,29 @@ class JobEnds:
             names.update(*(desired.members.get(group, ()) for group in skipped | self._skipped))
         self._skipped = skipped
         return names
+
+    def _note_barred(
+        self, changed: set[LogicalNodeId], earlier: ExpandedShape
+    ) -> set[LogicalNodeId]:
+        """Update which tasks `max_failures` keeps from beginning, and return those looked at."""
+        driver = self._driver
+        desired = self._desired
+        if driver.draining:
+            return set()
+        groups = driver.planning.groups(driver.state, desired, driver.now)
+        halted = groups.halted(desired)
+        if not (halted or self.halted):
+            return set()
+        is_edited = desired is not earlier and not desired.added_since(earlier)
+        if halted != self.halted or is_edited:
+            changed = self.barred.union(*(desired.members[group] for group in halted))
+        self.halted = halted
+        for name in changed:
+            if groups.is_barred(name, group_of(name), desired):
+                self.barred.add(name)
+            else:
+                self.barred.discard(name)
+        return changed
 
     def _without_machine(
         self, names: set[LogicalNodeId], earlier: ExpandedShape
@@ -116,6 +144,9 @@ class JobEnds:
                 account = replace(account, outcome="cancelled")
             elif spec.group_id in self._skipped and name in desired.nodes:
                 account = replace(account, outcome="skipped", cause=self._skipped[spec.group_id])
+            elif name in self.barred:
+                cause = why_barred(spec.group_id, desired)
+                account = replace(account, outcome="skipped", cause=cause)
             elif _spec(name, desired) is None or self._driver.draining:
                 account = replace(account, outcome="stopped")
             else:

@@ -99,6 +99,13 @@ def _refuse_skipped(
     `before` is the current desired shape, and `after` is that shape with the request `order`
     applied.  A request that restarts the failed job as well is allowed.
     """
+    for name in order.names if order.verb == "restart" and groups.halted(after) else ():
+        for node in sorted(_nodes_called(name, after)):
+            if groups.is_barred(node, group_of(node), after):
+                raise ShapeError(
+                    f"{node} cannot run, because its group has reached max_failures; use "
+                    "`restart --failed`, `cancel` the failed tasks, or raise that limit"
+                )
     blamed = groups.skipped(after)
     for name in order.names if blamed else ():
         nodes = _nodes_called(name, after)

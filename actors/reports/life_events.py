@@ -62,14 +62,15 @@ def life_events(
     elif now.end and was.may_run and not now.may_run and is_unread(replace(node, life=was)):
         # The machine had no record of another end, so report the presumed failure now.
         yield failure_news(now.end.reason, None, at, restarts)
-    if now.result and now.result is not was.result:
+    result = _announced_result(node, now)
+    if result and result is not _announced_result(node, was):
         task = f" ({row_text(values)})" if (values := node.record.desired.values) else ""
-        if now.result is JobResult.SUCCEEDED:
+        if result is JobResult.SUCCEEDED:
             yield News(
                 EventKind.SUCCEEDED, f"succeeded{_after(now.end.ran if now.end else None)}{task}"
             )
         else:
-            cause = cause_of(now.verdict)
+            cause = cause_of(str(result_of(now).cause))
             yield News(EventKind.GIVEN_UP, f"failed{task}, and is not tried again: {cause}")
     if now.saved_at and now.saved_to != was.saved_to and type(now.fetch) is not Fetched:
         yield News(EventKind.PROGRESS, f"copied its checkpoints to {now.saved_to}", Step.SAVED)
@@ -78,6 +79,18 @@ def life_events(
     if now.fetch != was.fetch:
         yield from _fetch(node, was, now)
     yield from _checkpoint_news(node, was, now)
+
+
+def _announced_result(node: ManagedNode, life: Life) -> JobResult | None:
+    """Return the job's result for its event.  With `require_outputs`, only the fetch settles it."""
+    if life.result is not JobResult.SUCCEEDED:
+        return life.result
+    if life.lacks:
+        return JobResult.FAILED
+    is_open = life.fetch is None or type(life.fetch) is Fetching
+    if is_open and lifecycle_of(node).require_outputs:
+        return None
+    return life.result
 
 
 def _checkpoint_news(node: ManagedNode, was: Life, now: Life) -> Iterator[News]:
@@ -193,7 +206,7 @@ def _fetch(node: ManagedNode, was: Life, life: Life) -> Iterator[News]:
                 text = f"fetched {subject} to {life.fetched_to}{late}{moved}"
                 yield News(EventKind.FETCHED, text)
             # An unfinished job is not expected to have its results.
-            if missing and (life.has_succeeded or not lifecycle_of(node).is_job):
+            if missing and (life.is_done or not lifecycle_of(node).is_job):
                 outputs = lifecycle_of(node).without_summary(missing)
                 subject = f"output {listed(outputs)}" if outputs else f"summary {missing[0]}"
                 yield News(EventKind.WARNING, f"has no {subject}")

@@ -14,7 +14,7 @@ from cluster_reconciler.actors.reports.waits import NO_WAIT, Wait, wait_to_resta
 from cluster_reconciler.actors.system.text import listed
 from cluster_reconciler.decider import ClusterState, ExpandedShape, JobResult, Life, ManagedNode
 from cluster_reconciler.decider.lives.gathering import ASKS, ends_at, members_with
-from cluster_reconciler.decider.lives.groups import Condition, GangStep, Groups
+from cluster_reconciler.decider.lives.groups import Condition, GangStep, Groups, max_failures_of
 from cluster_reconciler.decider.lives.pools import idle_until
 from cluster_reconciler.decider.lives.results import results_of
 from cluster_reconciler.decider.lives.rules import LifeRules
@@ -130,7 +130,12 @@ class Lives:
     def why_skipped(self, node_id: LogicalNodeId, group: NodeGroupId) -> str:
         """Return why the job will never run, or "" if it has begun or still can."""
         conditions = self.groups.members[group].get(node_id, frozenset())
-        return self._blame(self._skipped[group]) if self._is_skipped(group, conditions) else ""
+        if self._is_skipped(group, conditions):
+            return self._blame(self._skipped[group])
+        is_barred = self.groups.is_barred(node_id, group, self._desired)
+        if is_barred and Condition.NEEDS_MACHINE in conditions:
+            return why_barred(group, self._desired)
+        return ""
 
     def _blame(self, blamed: NodeGroupId) -> str:
         if self._desired.pools.get(served_by(blamed)) != blamed:
@@ -172,7 +177,7 @@ class Lives:
         """
         node = self._state.nodes.get(node_id)
         conditions = self.groups.members[group].get(node_id, frozenset())
-        if self._is_skipped(group, conditions):
+        if self.why_skipped(node_id, group):
             return NO_WAIT
         if Condition.NEEDS_MACHINE in conditions and (queue := self._queue(group)):
             return queue
@@ -323,6 +328,14 @@ def why_skipped(blamed: NodeGroupId, groups: Groups) -> str:
     """Return why the steps after the job `blamed` cannot run."""
     has_failed = groups.count(blamed, Condition.FAILED)
     return f"{blamed} has failed" if has_failed else f"all jobs of {blamed} were cancelled"
+
+
+def why_barred(group: NodeGroupId, desired: ExpandedShape) -> str:
+    """Return why no further task of the group begins, and how to go on."""
+    return (
+        f"{group} has reached max_failures = {max_failures_of(group, desired)}; "
+        "fix the cause and resume, or `cancel` the tasks that cannot succeed"
+    )
 
 
 def _is_job(group: RunNodeGroupSpec) -> bool:

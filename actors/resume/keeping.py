@@ -182,6 +182,7 @@ def _success(
     return replace(
         _fetched(offer),
         end=Ending(EndCause.EXIT, at, "", 0, _duration_of(job), JobResult.SUCCEEDED),
+        fetch=Fetched(missing=job.missing_outputs),
         size=size,
         result=JobResult.SUCCEEDED,
         version=Version(job.made_from.code or "", digests.get((job.group, command), command)),

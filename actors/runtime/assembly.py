@@ -36,6 +36,7 @@ from cluster_reconciler.actors.runtime.monitors.notices import ProviderNotices
 from cluster_reconciler.actors.runtime.monitors.provider_faults import ProviderFaults
 from cluster_reconciler.actors.runtime.monitors.spend import RunSpending
 from cluster_reconciler.actors.runtime.monitors.usage import RunUsage
+from cluster_reconciler.actors.runtime.monitors.withdrawals import Withdrawals
 from cluster_reconciler.actors.runtime.provenance import Provenance
 from cluster_reconciler.actors.runtime.receiver import EventDelivery, Receiver
 from cluster_reconciler.actors.runtime.snapshots import with_left_out
@@ -200,6 +201,7 @@ class Assembly:
         )
         self._writer = self._resume(resumed, now) if resumed else None
         self._ends = JobEnds(self.driver)
+        self._withdrawals = Withdrawals(self.driver, providers)
         self.host.connect(self.actor, self.driver, self._executors, self._trace)
         self._lock, self._closed = threading.Lock(), threading.Event()
         self._warnings: dict[str, str] = {
@@ -315,7 +317,8 @@ class Assembly:
                 warn = partial(self._warn, step=Step.NAME_COLLISION)
                 watch_name_collisions(can.name_collisions, shape, warn, self._closed)
         self._spending.begin()
-        RunDemand(self.clock, lambda: self.driver.desired, self.state).tell(self._providers)
+        demand = RunDemand(self.clock, lambda: self.driver.desired, self.state, self._ends.barred)
+        demand.tell(self._providers)
         if isinstance(self._swarm, SwarmListener):
             self._swarm.report_doubts(self._missing)
         self._swarm.start(self._joined, self.lost)
@@ -438,6 +441,7 @@ class Assembly:
         for event in self._ends.look() + self.host.held:
             self._results.put(event, size=0)
         self.host.held.clear()
+        self._withdrawals.look(self._ends.halted)
         self._faults.look(self.driver.state.nodes, self.driver.touched)
         self.copies.look(self.driver.touched)
         self._spending.note_lag(self._wall.lag)

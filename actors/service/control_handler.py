@@ -681,7 +681,7 @@ def _during_drain(results: RunStatus, status: RunStatus) -> RunStatus:
     """
     going = {node.node: node for node in status.nodes if node.state != "stopped"}
     nodes = tuple(n if n.state == n.result else going.get(n.node, n) for n in results.nodes)
-    run = with_counts(status.run, nodes)
+    run = with_counts(status.run, nodes, groups=status.groups)
     return replace(
         results,
         run=run,

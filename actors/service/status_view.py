@@ -54,7 +54,7 @@ def _shortened(view: RunStatus, unlisted: Unlisted) -> ShortStatus:
         AlikeTasks(n, unlisted[LogicalNodeId(n.node)]) for n in view.nodes if n.node in unlisted
     )
     short = ShortStatus(**asdict(view), unlisted=alike)
-    return replace(short, run=with_counts(view.run, view.nodes, alike))
+    return replace(short, run=with_counts(view.run, view.nodes, alike, groups=view.groups))
 
 
 def view_of_run(
@@ -82,7 +82,9 @@ def view_of_run(
     may_stay = may_stay and any(g.idle_timeout and not g.open_matrix for g in shape.groups)
     may_stay = may_stay and not status.open_for
     return RunStatus(
-        with_counts(replace(run, wanted=status.counts.wanted, running=running.total()), nodes),
+        with_counts(
+            replace(run, wanted=status.counts.wanted, running=running.total()), nodes, groups=groups
+        ),
         status.at,
         status.generation,
         converged=status.converged and is_heard and run.state == "running",

@@ -278,6 +278,8 @@ def version_of(stored: Stored) -> int:
     A state with newer features needs a higher version.  Older releases then refuse the file,
     instead of silently ignoring the fields that they do not know.
     """
+    if any(entry.life and entry.life.lacks for entry in (*stored.attempts, *stored.resting)):
+        return 8  # The key may be gone, and an older release would read a success.
     shape = stored.shape
     if shape.vacant:
         of_shape = 7
@@ -293,6 +295,8 @@ def version_of(stored: Stored) -> int:
 
 def _version_of_boot(boot: BootSpec) -> int:
     own = boot.lifecycle or Lifecycle()
+    if own.require_outputs or own.max_failures:
+        return 8
     if own.matrix_files or own.matrix_table or own.requirements:
         return 7
     if own.task_inputs or own.final_exit_codes:

@@ -383,7 +383,7 @@ def _with_findings(status: RunStatus, findings: _Findings | None) -> RunStatus:
     judged = findings.judged
     return replace(
         judged,
-        run=with_counts(status.run, judged.nodes),
+        run=with_counts(status.run, judged.nodes, groups=judged.groups),
         at=status.at,
         warnings=(*status.warnings, *judged.warnings),
     )

@@ -113,7 +113,7 @@ def fold_end(
         life = node.life or life
     elif not (life.is_setup and end.is_success):
         node = replace(node, failed_rentals=0)
-    if result is JobResult.SUCCEEDED:
+    if result is JobResult.SUCCEEDED or life.is_withdrawn:
         return end_life(node, life)
     failures = count_so_far(node, now, retry) + 1
     if node.ready_at is not None:  # As for a new attempt, in `decider/transitions.py`.
@@ -261,6 +261,8 @@ def _corrects(node: ManagedNode, known: Ending, end: LifeEnd) -> bool:
     """Return whether the machine's report of how a command ended (`end`) should replace what the
     reconciler had recorded (`known`).
     """
+    if life_of(node).is_withdrawn:
+        return False  # Nothing has run, whatever becomes of the machine.
     if end.is_last and not known.is_last and known.result is not JobResult.SUCCEEDED:
         return True
     if not lifecycle_of(node).is_job:
@@ -299,6 +301,8 @@ def fold_fetch(
             return preempted(_counted_if_in_vain(node, life))
         if type(answer) is Fetched:
             life = _choose_resume_source(node, life, answer)
+            if life.has_succeeded and lifecycle_of(node).require_outputs:
+                life = replace(life, lacks=lifecycle_of(node).lacking(answer.missing))
         return _counted_if_in_vain(node, life)
     if type(life.fetch) is NotFetched:
         return node  # The outputs were abandoned while this poll was running.

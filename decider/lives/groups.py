@@ -98,6 +98,12 @@ class Condition(Enum):
     """The job has succeeded, and its machine is gone."""
     FAILED = auto()
     """The job has failed, and its machine is gone."""
+    GIVEN_UP = auto()
+    """The task has failed for good, and counts against `max_failures`."""
+    BEGUN = auto()
+    """The task's setup or command has been started, so `max_failures` lets it go on."""
+    RETURNS = auto()
+    """The task has begun, and needs another machine to go on."""
     LEFT_OUT = auto()
     """The task has failed and the user has stopped it, so the jobs that depend on its group go on
     without it.
@@ -239,6 +245,14 @@ def is_excused(node: ManagedNode, life: Life) -> bool:
     saved checkpoints and was then preempted.
     """
     return life.has_progress and life.may_be_excused and lifecycle_of(node).restart != "never"
+
+
+def max_failures_of(group: NodeGroupId, desired: ExpandedShape) -> int | None:
+    """Return the group's `max_failures`, or None if it has no such limit."""
+    spec = desired.lives.get(group)
+    if spec is None or spec.boot.lifecycle is None:
+        return None
+    return spec.boot.lifecycle.max_failures
 
 
 class Groups:
@@ -407,6 +421,33 @@ class Groups:
                 unfinished.append(job)
         return unfinished
 
+    def is_halted(self, group: NodeGroupId, desired: ExpandedShape) -> bool:
+        """Return whether the group has reached its `max_failures`."""
+        if not self.total[Condition.GIVEN_UP]:
+            return False
+        limit = max_failures_of(group, desired)
+        return limit is not None and self.count(group, Condition.GIVEN_UP) >= limit
+
+    def halted(self, desired: ExpandedShape) -> list[NodeGroupId]:
+        """Return the groups that have reached their `max_failures`."""
+        if not self.total[Condition.GIVEN_UP]:
+            return []
+        return [name for name in desired.lives if self.is_halted(name, desired)]
+
+    def is_barred(self, task: LogicalNodeId, group: NodeGroupId, desired: ExpandedShape) -> bool:
+        """Return whether its group's `max_failures` keeps the task from beginning."""
+        if not self.is_halted(group, desired) or task not in desired.nodes:
+            return False
+        return self.members[group][task].isdisjoint((Condition.BEGUN, Condition.CONCLUDED))
+
+    def machines_needed(self, group: NodeGroupId, desired: ExpandedShape) -> int:
+        """Count the group's nodes that lack a machine, and that only `parallel` may hold back."""
+        if self.awaited_jobs(group, desired):
+            return 0
+        if self.is_halted(group, desired):
+            return self.count(group, Condition.RETURNS)
+        return self.count(group, Condition.NEEDS_MACHINE)
+
     def _has_pool_failed(self, pool: NodeGroupId, desired: ExpandedShape) -> bool:
         """Return whether tasks are stuck because all the machines that they share have failed.
 
@@ -441,7 +482,7 @@ class Groups:
     def _is_queued(self, name: NodeGroupId, desired: ExpandedShape) -> bool:
         limit = group.parallel if (group := desired.lives.get(name)) else None
         is_full = limit is not None and self.count(name, Condition.HAS_SLOT) >= limit
-        return is_full or bool(self.awaited_jobs(name, desired))
+        return is_full or not self.machines_needed(name, desired)
 
     def skipped(self, desired: ExpandedShape) -> dict[NodeGroupId, NodeGroupId]:
         """Return the groups that will not run because a job that they depend on has failed or was
@@ -477,6 +518,10 @@ class Groups:
         skipped = self.skipped(desired)
 
         def has_ended(name: NodeGroupId, size: int) -> bool:
+            if self.is_halted(name, desired) and name not in skipped:
+                return not self.count(name, Condition.HAS_SLOT) + self.count(
+                    name, Condition.RETURNS
+                )
             ended = self.count(name, Condition.SUCCEEDED) + self.count(name, Condition.FAILED)
             is_skipped = name in skipped and not self.count(name, Condition.HAS_MACHINE)
             return ended + self._cancelled(name, desired) == size or is_skipped
@@ -530,6 +575,12 @@ def _conditions(
         Condition.PRESUMES: bool(life.presumes),
         Condition.CANCELLING: is_cancelled and not is_gone,
     }
+    if spec is not None and max_failures_of(spec.group_id, desired):
+        # Only a start sets `size`.  A move to another machine keeps it, and starting over does not.
+        has_begun = life.size > 0 and not (outdated or life.is_withdrawn)
+        facts[Condition.GIVEN_UP] = concluded and life.outcome is JobResult.FAILED
+        facts[Condition.BEGUN] = has_begun
+        facts[Condition.RETURNS] = has_begun and facts[Condition.NEEDS_MACHINE]
     if (lifecycle or own).reuse and is_pool(spec or node.record.desired):
         facts |= _of_a_pool(node, life, desired, outdated=outdated)
     if own.reuse and is_pooled(node.record.desired):

@@ -87,9 +87,7 @@ class Pool(Struct, frozen=True, gc=False):
         offered = {offer.node for offer in offers.values()}
         unused = {node.record.logical_node_id for node in ready} - offered
         refused = frozenset(unused if len(offers) < len(seekers) else ())
-        due = len(seekers)
-        if not groups.awaited_jobs(group, desired):
-            due += groups.count(group, Condition.NEEDS_MACHINE)
+        due = len(seekers) + groups.machines_needed(group, desired)
         busy = sum(map(has_slot, tasks.values()))
         more = min(due, desired.lives[group].at_once - busy) - len(offered)
         others = [name for name in order if name not in offered and name not in refused]

@@ -32,6 +32,8 @@ def is_decided(job: LogicalNodeId, nodes: _Nodes, desired: ExpandedShape, groups
     group = spec.group_id
     if group in groups.skipped(desired) and not groups.count(group, Condition.HAS_MACHINE):
         return True
+    if groups.is_barred(job, group, desired):
+        return True
     node = nodes.get(job)
     if node is None or node.life is None or node.life.result is None:
         return False

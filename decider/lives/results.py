@@ -91,6 +91,9 @@ def result_of(life: Life) -> Result:
     """
     if life.result is JobResult.FAILED:
         return Result(JobResult.FAILED, life.verdict)
+    if life.lacks:
+        cause = f"exited with code 0 without making {', '.join(life.lacks)} (require_outputs)"
+        return Result(JobResult.FAILED, f"{cause}; correct the command or `outputs`")
     return Result(JobResult.FAILED, life.fetch) if type(life.fetch) is NotFetched else _SUCCESS
 
 

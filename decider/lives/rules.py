@@ -147,6 +147,8 @@ class LifeRules:
             return steps.begin_delete(node, spec, self._now)
         if life.runs:
             return self._running(node, life, spec)
+        if self._is_barred(spec):
+            return steps.begin_delete(node, spec, self._now)
         return self._stop(node, life) if life.may_run else self._quiet(node, life, spec)
 
     # -- with `reuse`: what becomes of the step that the node would take alone ---------------------
@@ -217,7 +219,7 @@ class LifeRules:
         """
         observed, desired = self._observed, self._desired
         if node is None or node.record.stage is DESTROYED:
-            if self._groups.awaited_jobs(spec.group_id, desired):
+            if self._groups.awaited_jobs(spec.group_id, desired) or self._is_barred(spec):
                 return WAITS
             return steps.insert(spec) if node is None else self._restart(node, spec, True)
         decide = decide_paced if spec.logical_node_id in desired.paced else decide_with_addresses
@@ -260,7 +262,7 @@ class LifeRules:
         if not outdated and is_gang and step in {GangStep.WHOLE, GangStep.STOP}:
             return WAITS
         awaited_jobs = self._groups.awaited_jobs(spec.group_id, self._desired)
-        if awaited_jobs or is_released(node, self._observed):
+        if awaited_jobs or is_released(node, self._observed) or self._is_barred(spec):
             return WAITS
         moments = () if outdated else (node.retry.restart_at, life.next_at)
         if ahead := [moment for moment in moments if moment is not None and moment > self._now]:
@@ -355,6 +357,9 @@ class LifeRules:
         """
         is_other = change_between(node.record.desired, spec) is SpecChange.NEW_MACHINE
         return is_other or is_asked_to_move(node, self._desired.shape)
+
+    def _is_barred(self, spec: LogicalNodeSpec) -> bool:
+        return self._groups.is_barred(spec.logical_node_id, spec.group_id, self._desired)
 
     def _step(self, spec: LogicalNodeSpec) -> GangStep:
         return self._groups.step(spec.group_id, self._desired)

@@ -180,7 +180,7 @@ def headline(status: RunStatus) -> str:
     run = status.run
     if states := job_states(status):
         services = [node.state == "running" for node in status.nodes if node.is_service]
-        text = tally(states)
+        text = tally(states, run.incomplete)
         if waiting := len(uncollected(status)):
             settled = (names for node, names in all_nodes(status) if node.is_job and node.result)
             ended = waiting + sum(map(len, settled))

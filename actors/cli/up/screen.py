@@ -45,6 +45,8 @@ from cluster_reconciler.actors.system.text import counted, joined_lines, printab
 from cluster_reconciler.actors.system.writer import Writer, missing
 from cluster_reconciler.executors.providers.process.leases import SLUG_MAX
 from cluster_reconciler.messages import Step
+from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.conflicts import lifecycle_of
 from cluster_reconciler.messages.uncoded import is_own_note
 
 if TYPE_CHECKING:
@@ -120,6 +122,8 @@ class UpScreen(RunListener):
         self._is_command = options.verb == "run"
         self._progress, self._echoes = FetchProgress(), Echoes()
         self._causes = RepeatedCauses()
+        self._unlimited: set[str] = set()
+        """The sweeps without `max_failures`, until a line has named that key."""
         self._view: LiveView | None = None
         self._status: Callable[..., ClusterStatus] | None = None
         self._hint: Callable[[str], str] = "`{}`".format
@@ -217,9 +221,19 @@ class UpScreen(RunListener):
             text = event_line(event, verbose=options.verbose > 0)
             if event.kind in {EventKind.FAILED, EventKind.GIVEN_UP} and not options.verbose:
                 when = f" at {event.at.astimezone():%H:%M:%S}"
-                text = self._causes.shortened(text, printable(str(event.node)), when)
+                advice = self._advice_on_repeat(event)
+                text = self._causes.shortened(text, printable(str(event.node)), when) + advice
             text = fitted(text, stream)
         writer.write(text, is_bulk=is_bulk)
+
+    def _advice_on_repeat(self, event: ClusterEvent) -> str:
+        """Return the words that name `max_failures` when a sweep first repeats a cause."""
+        if event.node is None or (group := group_of(event.node)) not in self._unlimited:
+            return ""
+        if not self._causes.is_shared(event.text, event.node, group):
+            return ""
+        self._unlimited.remove(group)
+        return "; `max_failures` skips the rest of a sweep that keeps failing"
 
     def converged(self, event: ClusterEvent) -> None:
         """Print "generation N is converged", which scripts wait for.
@@ -281,6 +295,10 @@ class UpScreen(RunListener):
         """
         self.faults(loading.faults, () if self._is_command else loading.cautions)
         if (loaded := loading.loaded) is not None:
+            for group in () if self._is_command else loaded.shape.job_groups():
+                lifecycle = lifecycle_of(group)
+                if not (lifecycle.max_failures or lifecycle.together):
+                    self._unlimited.add(group.group_id)
             file = "" if self._is_command else f"{printable(self._options.file)}: "
             nodes = counted(sum(group.count for group in loaded.shape.groups), "node")
             self.inform(f"{file}run {printable(loaded.name) or loaded.shape.run_id}, {nodes}")

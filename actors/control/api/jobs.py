@@ -9,12 +9,13 @@ from datetime import datetime, timedelta
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control import PROJECT_FILE
-from cluster_reconciler.actors.control.api.reports import NodeView, RunInfo, RunStatus
+from cluster_reconciler.actors.control.api.reports import GroupView, NodeView, RunInfo, RunStatus
 from cluster_reconciler.actors.control.api.short_status import AlikeTasks
 from cluster_reconciler.actors.control.api.wording import FLAGS
 from cluster_reconciler.actors.system.text import counted
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.messages import ClusterShape, NodeGroupId, Step, WaitKind
+from cluster_reconciler.messages.lifecycle import has_wildcard
 from cluster_reconciler.messages.matrix import Row
 from cluster_reconciler.messages.pools import served_by
 from cluster_reconciler.messages.start_mode import Mode
@@ -115,23 +116,50 @@ def is_cut_short(status: RunStatus) -> bool:
 
 
 def with_counts(
-    run: RunInfo, nodes: Sequence[NodeView], unlisted: Iterable[AlikeTasks] = ()
+    run: RunInfo,
+    nodes: Sequence[NodeView],
+    unlisted: Iterable[AlikeTasks] = (),
+    *,
+    groups: Iterable[GroupView] = (),
 ) -> RunInfo:
     """Return a copy of `run` with these totals computed from `nodes`: all jobs, succeeded jobs,
-    failed jobs, cancelled jobs, and idle machines kept for reuse.
+    failed jobs, cancelled jobs, jobs that lack outputs, and idle machines kept for reuse.
     """
     states = Counter(node.state for node in nodes if node.is_job)
+    incomplete = count_incomplete(nodes, groups)
     for tasks in unlisted:
         states[tasks.like.state] += len(tasks.names)
+        if _lacks_outputs(tasks.like):
+            incomplete += len(tasks.names)
+    run = replace(run, incomplete=incomplete)
     run = replace(run, spare=sum(map(_is_spare, nodes)), cancelled=states["cancelled"])
     return replace(run, jobs=states.total(), succeeded=states["succeeded"], failed=states["failed"])
 
 
-def tally(states: Iterable[str] | Counter[str]) -> str:
+def count_incomplete(nodes: Sequence[NodeView], groups: Iterable[GroupView]) -> int:
+    """Count the succeeded jobs that lack outputs.  In a gang, any member may write an output."""
+    lacking = Counter(node.group for node in nodes if _lacks_outputs(node))
+    for gang in (group.group for group in groups if group.together and group.group in lacking):
+        missing = [set(node.missing_outputs) for node in nodes if node.group == gang]
+        if not set.intersection(*missing):
+            del lacking[gang]
+    return lacking.total()
+
+
+def _lacks_outputs(job: NodeView) -> bool:
+    """Return whether the job has succeeded without a named output, or without any."""
+    if not job.missing_outputs or job.state != "succeeded":
+        return False
+    return not job.outputs or not all(map(has_wildcard, job.missing_outputs))
+
+
+def tally(states: Iterable[str] | Counter[str], incomplete: int = 0) -> str:
     """Summarize job states, such as `7 of 20 jobs succeeded, 1 failed, 4 running, 8 queued`."""
     counts = Counter(states)
     total = counts.total()
     head = f"{counts.pop('succeeded', 0)} of {counted(total, 'job')} succeeded"
+    if incomplete:
+        head += f" ({incomplete} with missing outputs)"
     words = sorted(counts, key=lambda word: _ORDER.index(word) if word in _ORDER else len(_ORDER))
     return ", ".join([head, *(f"{counts[word]} {word}" for word in words)])
 

@@ -127,6 +127,8 @@ class RunInfo(Struct, frozen=True):
     """Whether Slurm runs the reconciler, so that the run goes on with nobody logged in."""
     next_pass: str = ""
     """What the reconciler's next Slurm job waits for.  It is empty while a reconciler runs."""
+    incomplete: int = 0
+    """The number of succeeded jobs that lack outputs."""
 
 
 class GroupView(Struct, frozen=True):

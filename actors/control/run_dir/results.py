@@ -64,7 +64,7 @@ def with_accounts(status: RunStatus, accounts: Accounts) -> RunStatus:
     jobs = jobs_of(status)
     return replace(
         status,
-        run=with_counts(status.run, status.nodes),
+        run=with_counts(status.run, status.nodes, groups=status.groups),
         finished=all(job.state == job.result for job in jobs) if jobs else status.finished,
         failure=_first_failure(status, accounts),
     )

@@ -145,7 +145,7 @@ class StoredSource:
             status = with_moves(status)
         run = self.info()
         run = replace(run, wanted=status.run.wanted, spend=run.spend or status.run.spend)
-        return replace(status, run=with_counts(run, status.nodes))
+        return replace(status, run=with_counts(run, status.nodes, groups=status.groups))
 
     def last_status(self) -> RunStatus:
         """Return the run's status as it was last saved to disk.
@@ -170,7 +170,7 @@ class StoredSource:
             nodes = killed.as_stored(nodes, self._folder.store)
         has_all_results = all(node.result for node in nodes if node.is_job)
         return RunStatus(
-            with_counts(replace(info, wanted=last.run.wanted), nodes),
+            with_counts(replace(info, wanted=last.run.wanted), nodes, groups=last.groups),
             datetime.now(UTC),
             last.generation,
             finished=last.finished and has_all_results,
@@ -206,7 +206,7 @@ class StoredSource:
             leaving = kept_by("Slurm", nodes, passes.obstacle(self._folder.path, queue))
         return replace(
             last,
-            run=with_counts(info, nodes),
+            run=with_counts(info, nodes, groups=last.groups),
             at=datetime.now(UTC),
             nodes=nodes,
             groups=tuple(replace(g, running=running.count(g.group)) for g in last.groups),

@@ -1,6 +1,6 @@
 """Tells providers that reserve slots which nodes will need their slots again."""
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 
 from cluster_reconciler.actors.system.clock import Clock
 from cluster_reconciler.decider import ClusterState, ManagedNode
@@ -21,9 +21,15 @@ class RunDemand:
     """
 
     def __init__(
-        self, clock: Clock, desired: Callable[[], ExpandedShape], state: Callable[[], ClusterState]
+        self,
+        clock: Clock,
+        desired: Callable[[], ExpandedShape],
+        state: Callable[[], ClusterState],
+        barred: Container[LogicalNodeId] = (),
     ) -> None:
         self._clock, self._desired, self._state = clock, desired, state
+        self._barred = barred
+        """The tasks that `max_failures` keeps from beginning."""
 
     def tell(self, providers: Iterable[Provider]) -> None:
         """Register this object with each provider that reserves capacity on hosts for nodes.
@@ -52,6 +58,8 @@ class RunDemand:
         """Return whether the provider should keep capacity on a host reserved for this node."""
         desired, managed = self._desired(), self._state().nodes.get(node)
         if (spec := desired.nodes.get(node)) is None or spec.provider != provider:
+            return False
+        if node in self._barred:
             return False
         if (group := desired.lives.get(spec.group_id)) is None:
             return True

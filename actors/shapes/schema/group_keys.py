@@ -267,6 +267,16 @@ class GroupKeys(TypedDict, total=False):
             replaces=False,
         ),
     ]
+    max_failures: Annotated[
+        int | None,
+        Key(
+            "Once so many tasks of the group have failed for good, those that have not begun are "
+            "skipped.  Default: no limit.",
+            bounds=(1, 1_000_000),
+            to="boot.lifecycle.max_failures",
+            replaces=False,
+        ),
+    ]
     requirements: Annotated[
         PathText,
         Key(
@@ -385,6 +395,15 @@ class GroupKeys(TypedDict, total=False):
             to="boot.lifecycle.outputs_to",
             replaces=False,
             is_path=True,
+        ),
+    ]
+    require_outputs: Annotated[
+        bool,
+        Key(
+            "A job that exits with 0 has failed for good if a name in `outputs` is missing, or if "
+            "none of them matches anything.",
+            to="boot.lifecycle.require_outputs",
+            replaces=False,
         ),
     ]
     fetch_timeout: Annotated[

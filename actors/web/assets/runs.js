@@ -42,6 +42,7 @@ function stateOf(run) {
   if (run.left) return ["bad", `${counted(run.left, "machine")} left`];
   if (run.state !== "ended" && !isAttended(run)) return ["bad", run.state];
   if (run.failed) return ["bad", `${run.state}, ${number(run.failed)} failed`];
+  if (run.incomplete) return ["warn", `${run.state}, outputs missing`];
   if (run.state === "ended") return run.succeeded && run.succeeded + run.cancelled === run.jobs ? ["done", "succeeded"] : ["off", "ended"];
   return [run.state === "running" && (run.jobs || run.running === run.wanted) ? "ok" : "busy", run.state];
 }

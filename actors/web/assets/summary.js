@@ -32,7 +32,7 @@ function verdict({ run, tones, nodes, ...status }) {
   if (count("bad")) return ["bad", `${counted(count("bad"), "node")} failing`];
   if (run.left) return ["bad", `${counted(run.left, "machine")} left`];
   if (status.refusal) return ["bad", "No machines"];
-  if (status.unfetched.length) return ["warn", "Outputs missing"];
+  if (status.unfetched.length || run.incomplete) return ["warn", "Outputs missing"];
   if (jobs.length && jobs.length === count("done") + run.cancelled) return count("done") ? ["done", "Succeeded"] : ["off", "Cancelled"];
   if (run.state === "ended") return ["off", "Ended"];
   if (run.state !== "running") return ["busy", sentence(run.state)];

@@ -381,6 +381,10 @@ class MachinesProvider:
         """
         return self._source.stop(*self._task_machines.of(identity, lease.lease_id), life)
 
+    def withdraw_start(self, identity: AttemptIdentity) -> None:
+        """End the life of a queued job that would start by itself, unless it has begun."""
+        self._runner.withdraw_start(identity)
+
     def amend_lifecycle(self, identity: AttemptIdentity, lifecycle: Lifecycle) -> None:
         """Tell a node's machine about changed settings that apply without a restart, such as which
         files are outputs.

@@ -115,6 +115,8 @@ class Runner:
         """The updated lifecycle settings, such as `outputs`, of each attempt whose settings have
         changed since it began.
         """
+        self.withdraw_start: Callable[[AttemptIdentity], None] = lambda _identity: None
+        """Takes back a queued job's start.  `StoredStarts` sets it where there are such starts."""
         self._rescues: dict[AttemptIdentity, Rescue] = {}
         self._rescued: dict[AttemptIdentity, Sequence[str]] = {}
         self._rescues_end = math.inf

@@ -110,6 +110,8 @@ class Awaiting(Struct):
     the last write failed.
     """
     running_since: float = math.inf
+    is_unwanted: bool = False
+    """Whether the start is to be withdrawn, unless the machine has taken it."""
 
 
 class StoredStarts:
@@ -121,6 +123,7 @@ class StoredStarts:
     def __init__(self, leases: Leases[QueueRecord], disk: SharedDisk) -> None:
         self._leases, self._disk, self._runner = leases, disk, leases.records.runner
         self._links = self._runner.links
+        self._runner.withdraw_start = self.withdraw_start
         self._awaiting: dict[AttemptIdentity, Awaiting] = {}
         self._latest: dict[AttemptIdentity, BootstrapSessionSpec] = {}
         """The latest request to start each attempt's command, whether it was saved on the shared
@@ -206,6 +209,16 @@ class StoredStarts:
         self._begin_storing(record, awaiting)
         return True
 
+    def withdraw_start(self, identity: AttemptIdentity) -> None:
+        """Withdraw a start in the background.  If that comes in time, the job's life ends."""
+        awaiting = self._awaiting.get(identity)
+        record = self._leases.records.get(identity)
+        if awaiting is None or record is None or awaiting.is_unwanted:
+            return
+        awaiting.is_unwanted = True
+        awaiting.is_due = True
+        in_background("withdrawal", partial(self.follow, record))
+
     def _begin_storing(self, record: QueueRecord, awaiting: Awaiting) -> None:
         session = self._runner.new_session(record.spec, awaiting.asked, awaiting.context, "")
 
@@ -224,15 +237,23 @@ class StoredStarts:
         is_fit = record.starts_alone == tag and _may_start(asked.boot)
         record.waits(Wait("the storing of its start on the shared disk"))
         try:
-            if life != ANY_LIFE and is_fit:  # ANY_LIFE follows what an earlier reconciler stored.
+            # ANY_LIFE follows what an earlier reconciler stored.
+            needs_start = life != ANY_LIFE and not awaiting.is_unwanted
+            if needs_start and is_fit:
                 async with self._disk.on_login_host(record, asked.lease_id) as node:
                     program = await asyncio.to_thread(stored_start_program)
                     await node.store_start(session, base64.b64encode(program).decode())
-            elif life != ANY_LIFE:
+            elif needs_start:
                 withdrawal = await self._disk.ask("withdraw", record, asked.lease_id, life=0)
                 if withdrawal["is_unused"]:
                     why = "its queued job has other variables, or is for another kind of group"
                     session.end_life(LifeEnd(life, EndCause.STOPPED, why, is_last=True))
+                    return
+            if awaiting.is_unwanted:  # That may have changed during the storing.
+                withdrawal = await self._disk.ask("withdraw", record, asked.lease_id, life=0)
+                if withdrawal["is_unused"]:
+                    why = "it is still queued, and its group has reached max_failures"
+                    session.end_life(LifeEnd(life, EndCause.STOPPED, why, is_unfit=True))
                     return
             awaiting.is_stored = True
         except Unreachable:
