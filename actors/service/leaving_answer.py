@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control.api.leaving import kept_by
 from cluster_reconciler.actors.control.api.reports import Leaving, RunStatus
 from cluster_reconciler.actors.control.api.short_status import unlisted_in
+from cluster_reconciler.actors.control.run_dir import pass_waits
 from cluster_reconciler.actors.reports.status import NodeStatus
 from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
 from cluster_reconciler.actors.service.leaving import words
@@ -33,7 +34,7 @@ from cluster_reconciler.messages.pools import served_by
 def leaving_of(view: RunStatus, nodes: Sequence[NodeStatus], desired: DesiredShape) -> Leaving:
     """Return what happens to the run with this status if the user leaves now."""
     if view.run.scheduled:
-        return kept_by("Slurm", view.nodes)
+        return kept_by("Slurm", view.nodes, pass_waits.describe(desired.stalled_waits()))
     logout = logout_remedy() if view.run.background else ""
     if is_controller() and not logout:
         return kept_by("the controller", view.nodes, spend=view.run.spend)

@@ -7,6 +7,7 @@ successor is queued all the time, so a pass may be killed at any moment.
 
 import base64
 import json
+import math
 import os
 import re
 import sys
@@ -27,6 +28,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
 from cluster_reconciler.actors.control.client.launch import PROGRAM
 from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.run_dir import pass_waits
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.passes import job_of
 from cluster_reconciler.actors.service import pass_requirements, run_identity
@@ -40,7 +42,11 @@ from cluster_reconciler.executors.node import trust
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.slurm.chain import FAILURES_FILE, Chain, Trigger
 from cluster_reconciler.executors.providers.slurm.clients import FIRST_CONF
-from cluster_reconciler.executors.providers.slurm.request import SlurmOptions, pass_options
+from cluster_reconciler.executors.providers.slurm.request import (
+    SlurmOptions,
+    pass_options,
+    seconds_on_clock,
+)
 from cluster_reconciler.executors.redaction import handed_over
 from cluster_reconciler.messages import WaitKind
 
@@ -62,6 +68,10 @@ SETUP_S = 30.0
 """The seconds between passes during a `setup` after which only a reconciler starts the command."""
 AWAITED_MAX = 200
 """The most jobs in one dependency."""
+EXIT_S = 60.0
+"""The seconds before its wall time at which a pass stops sitting out a wait."""
+_FOR_OTHERS = WaitKind.TURN, WaitKind.GANG
+"""The waits of a node for other nodes."""
 _PAD_FILE = "pass.pad"
 _OF_THIS_HOST = ("KRB5CCNAME",)
 
@@ -103,30 +113,21 @@ def trigger_of(status: RunStatus, *, is_stuck: bool = False, poll_s: float = 0) 
     """Return what should start the next pass, or None if this pass still has work."""
     if status.finished and status.ends_with_jobs:
         return None
-    starts, times = [], []
+    starts: list[str] = []
+    times = []
     nodes = sorted(status.nodes, key=lambda node: node.state != "running")
     for node in nodes:
-        delay = (node.until - status.at).total_seconds() if node.until else 0.0
-        is_queued = node.wait_kind in {WaitKind.QUEUE, WaitKind.NEVER_STARTS}
-        # A new pass lists the jobs at once, which this one may not do again for a long time.
-        is_unlisted = poll_s > SOON_S and _awaits_listing(node)
-        if node.state in {node.result, "stopped", "queued"} and not node.machine:
-            continue
-        if node.machine and (node.starts_alone or node.state == "running"):
-            pass
-        elif node.state == "setup" and node.wait_kind != WaitKind.POLL:  # It is connected.
-            times.append(SETUP_S)
-        elif node.machine and (is_queued or is_unlisted) and node.state != "unreachable":
-            starts.append(job_of(node.machine))
-            times += [poll_s] if is_unlisted else []  # Only a listing shows that it never starts.
-        elif node.wait_kind == WaitKind.RESTART and delay > SOON_S:
-            times.append(delay)
-        elif is_queued or node.needs_user or (is_stuck and not _moves_files(node)):
-            times.append(AGAIN_S)
-        elif node.wait_kind not in {WaitKind.TURN, WaitKind.GANG}:  # Those wait for other nodes.
-            return None
+        own = _trigger_of_node(node, status, poll_s)
+        if own is None:
+            if not is_stuck or _moves_files(node):
+                return None
+            own = Trigger(seconds=AGAIN_S)
+        starts += own.starts
+        if own.seconds is not None:
+            times.append(own.seconds)
     ends = [*dict.fromkeys(job_of(node.machine) for node in nodes if node.machine)]
-    if len(ends) > AWAITED_MAX:
+    is_held_up = is_stuck and any(node.wait_kind in _FOR_OTHERS for node in nodes)
+    if is_held_up or len(ends) > AWAITED_MAX:
         times.append(AGAIN_S)
     if not (ends or times):
         is_held = status.finished or any(node.state == "stopped" for node in status.nodes)
@@ -135,6 +136,28 @@ def trigger_of(status: RunStatus, *, is_stuck: bool = False, poll_s: float = 0) 
         times.append(IDLE_S if is_held else AGAIN_S)
     trigger = Trigger((*ends[:AWAITED_MAX],), (*starts[:AWAITED_MAX],), min(times, default=None))
     return _delayed(trigger, nodes, poll_s) if poll_s else trigger
+
+
+def _trigger_of_node(node: NodeView, status: RunStatus, poll_s: float) -> Trigger | None:
+    """Return when the node needs a pass apart from its job's end, or None if it needs this one."""
+    delay = (node.until - status.at).total_seconds() if node.until else 0.0
+    is_queued = node.wait_kind in {WaitKind.QUEUE, WaitKind.NEVER_STARTS}
+    # A new pass lists the jobs at once, which this one may not do again for a long time.
+    is_unlisted = poll_s > SOON_S and _awaits_listing(node)
+    is_at_rest = node.state in {node.result, "stopped", "queued"} and not node.machine
+    runs_alone = node.machine and (node.starts_alone or node.state == "running")
+    if is_at_rest or runs_alone:
+        return Trigger()
+    if node.state == "setup" and node.wait_kind != WaitKind.POLL:  # It is connected.
+        return Trigger(seconds=SETUP_S)
+    if node.machine and (is_queued or is_unlisted) and node.state != "unreachable":
+        # Only a listing shows that it never starts.
+        return Trigger(starts=(job_of(node.machine),), seconds=poll_s if is_unlisted else None)
+    if node.wait_kind == WaitKind.RESTART and delay > SOON_S:
+        return Trigger(seconds=delay)
+    if is_queued or node.needs_user:
+        return Trigger(seconds=AGAIN_S)
+    return Trigger() if node.wait_kind in _FOR_OTHERS else None
 
 
 def _delayed(trigger: Trigger, nodes: Sequence[NodeView], poll_s: float) -> Trigger:
@@ -184,6 +207,9 @@ class Passes:
         self._poll_s = self._armed_poll_s = 0.0
         """The `poll_interval` of the shape file, and the one that the queued passes obey."""
         self._probe_due = self._probe_gap = 0.0
+        self._earlier_waits: dict[str, pass_waits.LeftWait] | None = None
+        self._saved_waits: dict[str, pass_waits.LeftWait] = {}
+        self._exit_by: float | None = None
 
     @property
     def _guard_s(self) -> float:
@@ -344,8 +370,8 @@ class Passes:
         self._due = now + max(LOOK_S, 10 * (monotonic() - now))
         if (seen := _progress(status)) != self._seen:
             self._seen, self._moved_at = seen, now
-        is_stuck = now > self._moved_at + STUCK_S
         self._poll_s = _poll_interval(file)  # `apply` may have changed it.
+        is_stuck = now > self._moved_at + STUCK_S and not self._sits_out(status, now)
         trigger = trigger_of(status, is_stuck=is_stuck, poll_s=self._poll_s)
         if trigger is None or now == self._moved_at:
             self._busy_at = now
@@ -374,7 +400,40 @@ class Passes:
             return False
         self._marks.close()
         self._forget_failures()
+        self._save_waits(status)
         return _progress(look()) == seen
+
+    def _waits(self, status: RunStatus) -> dict[str, pass_waits.LeftWait]:
+        """Return the waits that this pass would leave unfinished if it ended now."""
+        if self._earlier_waits is None:  # Not earlier, since another pass may have held the lock.
+            self._earlier_waits = pass_waits.read(self._folder.path)
+            self._saved_waits = self._earlier_waits
+        waiting = (n for n in status.nodes if _trigger_of_node(n, status, self._poll_s) is None)
+        return pass_waits.after_pass(self._earlier_waits, waiting, is_counted=bool(self._job))
+
+    def _save_waits(self, status: RunStatus) -> None:
+        waits = self._waits(status)
+        if waits != self._saved_waits:
+            with suppress(OSError, UnicodeError):  # A full disk must not keep the pass from ending.
+                self._folder.write(pass_waits.FILE, msgspec.json.encode(waits))
+                self._saved_waits = waits
+
+    def _sits_out(self, status: RunStatus, now: float) -> bool:
+        """Return whether this pass stays for the timeout of a wait that earlier ones have left."""
+        if not self._job or now > self._moved_at + pass_waits.seconds_to_stay(self._waits(status)):
+            return False
+        if self._folder.is_wanted():  # A subcommand waits for the run's lock.
+            return False
+        if self._exit_by is None:
+            self._exit_by = now + self._time_left() - EXIT_S
+        return now < self._exit_by
+
+    def _time_left(self) -> float:
+        """Return the seconds until the wall time of this pass, or 0 if Slurm does not say."""
+        with suppress(ProviderError, KeyError):
+            left = self._chain.jobs()[self._job].time_left
+            return math.inf if left == "UNLIMITED" else seconds_on_clock(left) or 0.0
+        return 0.0
 
     def _hear_probe(self, run: StoredRun) -> bool:
         """Check a trial job that was still queued at the start.  Return False if it has failed."""

@@ -104,7 +104,8 @@ PROOFS = {
     ),
     "nights": Proof(
         "the same with a reconciler that is away for hours, stopped machines and checkpoints",
-        "tests.proofs.simulation --nights --kills --seeds 10000 --first SEED --workers N",
+        """tests.proofs.simulation --nights --kills --seeds 10000 --first SEED --workers N
+        tests.proofs.simulation.nights.passes --first SEED""",
     ),
     "days": Proof(
         "a user's days of edits, starts, kills and moves, with real local jobs",
@@ -170,6 +171,7 @@ PROOFS = {
         tests.proofs.slurm_nights one-job
         tests.proofs.slurm_nights training
         tests.proofs.slurm_nights watched
+        tests.proofs.slurm_nights sheet
         tests.proofs.slurm_nights kills --seed SEED""",
     ),
     "ray": Proof("a Ray job is right although a worker is killed", "tests.proofs.ray_example"),

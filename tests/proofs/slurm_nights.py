@@ -6,6 +6,8 @@ one-job   the same sweep with short tasks, under MaxJobsPerUser=1
 training  a training across three wall times and a preemption, compared with an undisturbed one
 watched   a training that saves every 8 s, across three wall times, with `logs -f` all the time
 kills     sweeps with short tasks, until the reconciler's job has been killed 20 times
+sheet     a sheet of paired files with poll_interval = "120s", through a timeout of sbatch and a
+          preempted pass; then `up --stale` after one added and one edited sample
 
 Each part has its own cluster of three hosts, so the parts can run side by side.  All of the user's
 processes on the login node are killed after `up -d`, and she returns when Slurm's queue is empty.
@@ -94,6 +96,31 @@ while step < int(sys.argv[1]):
     time.sleep(float(sys.argv[2]))
 Path("weights").write_text(repr(weights))
 """
+SHEET = """
+[groups.align]
+provider = "cluster"
+matrix = "samples.csv"
+row_files = ["left", "right"]
+command = 'echo "$sample" >>~/began; sleep 10; cat "$left" "$right" >result'
+outputs = ["result"]
+restart = "never"
+
+[groups.merge]
+provider = "cluster"
+after = ["align"]
+command = 'echo merge >>~/began; cat ~/project/outputs/align-*/result >result'
+outputs = ["result"]
+restart = "never"
+"""
+FAULTY_SBATCH = """#!/bin/sh
+case "$*" in *--comment*merge-0*)
+  if mkdir ~/timed-out 2>/dev/null; then
+    echo 'sbatch: error: Batch job submission failed: Socket timed out on send/recv operation' >&2
+    exit 1
+  fi
+esac
+exec /usr/bin/sbatch "$@"
+"""
 
 
 class Job(NamedTuple):
@@ -141,10 +168,10 @@ def site(options):
             raise
 
 
-def start_and_leave(alice, groups, keys=""):
+def start_and_leave(alice, groups, keys="", line="up -d"):
     """Run `up -d`, and kill the user's processes on the login node."""
     alice.write(f'name = "night"\n{groups}', f'reconciler = "job"\n{keys}')
-    alice("up -d")
+    alice(line)
     # The login node also sees the processes of the other hosts, which are in nested namespaces.
     here = "pgrep", "-u", UID, "--ns", 1, "--nslist", "pid"
     while pids := alice.cluster.run(*here, check=False).split():
@@ -403,6 +430,59 @@ def kills(alice, options):
         shutil.rmtree(alice.folder / "outputs")
 
 
+def write_sheet(alice, samples):
+    """Write the sheet and its files.  `samples` has each sample's two texts."""
+    rows = ["sample,left,right"]
+    for name, texts in samples.items():
+        paths = f"{name}_1.fq", f"{name}_2.fq"
+        rows.append(",".join((name, *paths)))
+        for path, text in zip(paths, texts, strict=True):
+            (alice.folder / path).write_text(f"{text}\n")
+    (alice.folder / "samples.csv").write_text("\n".join(rows) + "\n")
+
+
+def check_sheet(alice, samples, expected):
+    log = alice.cluster.home / "began"
+    began = sorted(log.read_text().split())
+    merged = sorted((alice.folder / "outputs/merge-0/result").read_text().split())
+    print("  ran:", *began, "\n  merged:", *merged, flush=True)
+    assert began == expected
+    assert merged == sorted(text for texts in samples.values() for text in texts)
+    check_nothing_is_left(alice)
+    log.unlink()
+
+
+def sheet(alice, _options):
+    samples = {name: (f"{name}1", f"{name}2") for name in "abcd"}
+    key = f'poll_interval = "{POLL_S}s"'
+    write_sheet(alice, samples)
+    (alice.own_programs / "sbatch").write_text(FAULTY_SBATCH)
+    (alice.own_programs / "sbatch").chmod(0o755)
+    began = time.monotonic()
+    start_and_leave(alice, SHEET, key)
+    print(f"4 samples with {key}; the user has left", flush=True)
+
+    until((alice.cluster.home / "timed-out").exists, "sbatch times out", takes_s=NIGHT_S)
+    job = unfinished_passes(alice)[-1]
+    print(f"{time.monotonic() - began:.0f} s: sbatch of the merge has timed out in pass {job}")
+    urgent = "--partition=urgent", "--exclusive", "--nodes=3", "--output=/dev/null"
+    alice.cluster.admin("sbatch", *urgent, "--wrap", "true")
+    until_morning(alice)
+    state, _ = alice.cluster.record(job)
+    print(f"{time.monotonic() - began:.0f} s: the run has ended; pass {job} was {state}")
+    assert state == "PREEMPTED"
+    check_sheet(alice, samples, ["a", "b", "c", "d", "merge"])
+
+    samples |= {"b": ("b1", "b2-edited"), "e": ("e1", "e2")}
+    write_sheet(alice, samples)
+    began = time.monotonic()
+    start_and_leave(alice, SHEET, key, "up -d --stale")
+    until_morning(alice)
+    print(f"`up -d --stale` after editing b and adding e: {time.monotonic() - began:.0f} s")
+    check_sheet(alice, samples, ["b", "e", "merge"])
+    print(alice("results"))
+
+
 def main():
     parts = {
         "sweep": sweep,
@@ -410,6 +490,7 @@ def main():
         "training": training,
         "watched": watched,
         "kills": kills,
+        "sheet": sheet,
     }
     parser = parser_of(".slurm_nights", __doc__)
     parser.add_argument("part", choices=parts)

@@ -3,13 +3,17 @@
 import pytest
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.control.run_dir import pass_waits
 from cluster_reconciler.actors.service import leaving_answer as answer
 from cluster_reconciler.actors.store import run_record
 from cluster_reconciler.decider import checkpoints
 from cluster_reconciler.decider.folding import lives
 from cluster_reconciler.decider.leaving import Progress, if_left
 from cluster_reconciler.decider.lives import groups, rules
+from cluster_reconciler.executors.providers.remote.machines.listing import QueueListing
+from cluster_reconciler.executors.providers.slurm.machines import SlurmMachines, SlurmProvider
 from tests.proofs.simulation.kills import with_kills
+from tests.proofs.simulation.nights.passes import run_night
 from tests.proofs.simulation.nights.schedule import draw_night
 from tests.proofs.simulation.running import Mode, run
 
@@ -116,3 +120,36 @@ def test_a_simulated_job_that_cannot_load_its_newest_checkpoint_gets_an_older_co
     found = next(one for one in outcomes if one.counts.get("law: an older copy after a failure"))
 
     assert found.failure is None
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_once_slurms_faults_stop_a_run_in_passes_ends_and_down_succeeds(seed):
+    run_night(seed)
+
+
+def settle_anew_in_each_pass(monkeypatch):
+    monkeypatch.delattr(SlurmProvider, "expect")
+    monkeypatch.setattr(QueueListing, "refresh_out_of_turn", lambda *_: None)
+
+
+def sit_out_no_wait(monkeypatch):
+    monkeypatch.setattr(pass_waits, "STAY_S", 0)
+
+
+def forget_unanswered_submissions(monkeypatch):
+    monkeypatch.setattr(SlurmMachines, "has_unanswered", lambda *_: False)
+
+
+@pytest.mark.parametrize(
+    ("plant", "said", "first"),
+    [
+        (settle_anew_in_each_pass, "`down` fails", 0),
+        (sit_out_no_wait, "the run does not end", 4),
+        (forget_unanswered_submissions, "a second job", 96),
+    ],
+)
+def test_the_simulation_of_passes_detects_an_injected_bug(plant, said, first, monkeypatch):
+    plant(monkeypatch)
+
+    with pytest.raises(AssertionError, match=said):
+        list(map(run_night, range(first, first + 300)))

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import NodeView
+from cluster_reconciler.actors.control.run_dir import pass_waits
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.slurm.chain import (
     CLEAR_S,
@@ -100,7 +101,7 @@ def obstacle(folder: Path, queue: Queue | None) -> str:
             f"the reconciler's Slurm jobs keep failing; read {folder / 'pass.log'}, "
             "and check --mem and --time in `reconciler_sbatch`"
         )
-    return ""
+    return pass_waits.describe(pass_waits.stalled(folder))
 
 
 def _unfinished(folder: Path) -> int:

@@ -12,6 +12,7 @@ from msgspec.structs import asdict, replace
 from cluster_reconciler.actors.control.api.reports import Quote, RunPlan
 from cluster_reconciler.actors.control.client.selection import hint
 from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.run_dir import pass_waits
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.driver.removals import without_nodes
 from cluster_reconciler.actors.resume.mending import move_of
@@ -159,6 +160,12 @@ class DesiredShape:
     def has_passes(self) -> bool:
         """Return whether Slurm runs the reconciler, or will once its trial job has succeeded."""
         return self.file.has_passes and self._folder is not None and self._folder.has_passes()
+
+    def stalled_waits(self) -> dict[str, pass_waits.LeftWait]:
+        """Return the waits that several passes have failed to end, if Slurm runs the reconciler."""
+        if self._folder is None or not self.file.has_passes:
+            return {}
+        return pass_waits.stalled(self._folder.path)
 
     @cached_property
     def is_command(self) -> bool:

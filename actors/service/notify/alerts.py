@@ -2,15 +2,16 @@
 
 import os
 import re
-from collections import Counter, deque
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 
-from msgspec import Struct, field
+from msgspec import Struct
 
 from cluster_reconciler.actors.control.api import costs
 from cluster_reconciler.actors.control.api.jobs import is_spent, jobs_of, tally, warm_machines
 from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus, SpendView
+from cluster_reconciler.actors.control.run_dir.pass_waits import LeftWait, describe
 from cluster_reconciler.actors.reports.changes import Stall
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.service.notify.notification import Alert
@@ -35,8 +36,10 @@ _ENDS_OF_TRIES = EventKind.SUCCEEDED, EventKind.GIVEN_UP
 """The events that reset a node's failure count for crash loop detection."""
 
 
-class _Failures(Struct):
-    latest: deque[datetime] = field(default_factory=lambda: deque(maxlen=LOOP_FAILURES))
+class Failures(Struct):
+    """The recent failures of one node."""
+
+    latest: tuple[datetime, ...] = ()
     count: int = 0
     in_loop: int = 0
     """The number of the node's failures in its current series of crashes, including those before
@@ -50,8 +53,9 @@ class _Failures(Struct):
 class Alerts:
     """Tracks a run's failures, and builds the alerts that currently apply.  Not thread-safe."""
 
-    def __init__(self) -> None:
-        self._failures: dict[str, _Failures] = {}
+    def __init__(self, failures: dict[str, Failures] | None = None) -> None:
+        """Continue from the nodes' earlier `failures`, if given, and keep that dict up to date."""
+        self._failures = {} if failures is None else failures
         self._removals: Counter[str] = Counter()
         """The number of failed provider calls for each node whose machine is being removed."""
         self._silent_since: dict[str, datetime] = {}
@@ -62,15 +66,15 @@ class Alerts:
         if (node := event.node) is None:
             return
         if event.kind is EventKind.FAILED:
-            failures = self._failures.setdefault(node, _Failures())
+            failures = self._failures.setdefault(node, Failures())
             if failures.count >= LOOP_FAILURES and event.at - failures.latest[0] > LOOP_TIME:
                 failures.in_loop = 0
-            failures.latest.append(event.at)
+            failures.latest = (*failures.latest, event.at)[-LOOP_FAILURES:]
             failures.in_loop += 1
             failures.count += 1
             failures.summary, failures.details = event.summary, event.details
         elif event.kind in _ENDS_OF_TRIES and node in self._failures:
-            self._failures[node] = _Failures(details=self._failures[node].details)
+            self._failures[node] = Failures(details=self._failures[node].details)
         elif event.kind is EventKind.DELETING:
             self._removals[node] = 0
         elif event.kind is EventKind.RETRY and node in self._removals:
@@ -79,13 +83,19 @@ class Alerts:
             self._removals.pop(node, None)
 
     def of_running(
-        self, status: RunStatus, stalls: Sequence[Stall], blocked: str | None
+        self,
+        status: RunStatus,
+        stalls: Sequence[Stall],
+        blocked: str | None,
+        waits: Mapping[str, LeftWait] | None = None,
     ) -> Iterator[Alert]:
-        """Yield all alerts that apply to the run now.  `blocked` says why nodes get no machines."""
+        """Yield all alerts that apply to the run now.
+
+        `blocked` says why nodes get no machines, and `waits` are those that passes fail to end.
+        """
         names = {node.node for node in status.nodes if node.state != "stopped" or node.result}
-        self._failures = {
-            name: failures for name, failures in self._failures.items() if name in names
-        }
+        for name in self._failures.keys() - names:
+            del self._failures[name]
         failed = [job for job in jobs_of(status) if job.result == "failed"]
         # If only the removal of machines is left, the notification of the end follows at once.
         if failed and any(not job.result and job.state != "finishing" for job in jobs_of(status)):
@@ -93,7 +103,7 @@ class Alerts:
             lines = head, _tally(status), *self._cause(status, failed[0])
             yield _about("job_failed", failed, *lines)
         yield from self._crash_loop(status)
-        yield from self._stalled(status, stalls)
+        yield from self._stalled(status, stalls, waits or {})
         if blocked:
             yield Alert("no_machines", (blocked, "the run goes on, and keeps asking"), _ONCE)
         yield from of_budget(status.run.spend)
@@ -108,18 +118,24 @@ class Alerts:
             cause = stuck[0].last_failure or ""
             yield _about("machines_left", stuck, head, cause, "the reconciler keeps trying")
 
-    def _stalled(self, status: RunStatus, stalls: Sequence[Stall]) -> Iterator[Alert]:
+    def _stalled(
+        self, status: RunStatus, stalls: Sequence[Stall], waits: Mapping[str, LeftWait]
+    ) -> Iterator[Alert]:
         known, now = self._silent_since, status.at
         self._silent_since = {text: known.get(text, now) for text in status.silent_hosts or ()}
         hosts = [text for text, since in self._silent_since.items() if now - since >= SILENCE_TIME]
-        if stalls or hosts:
+        if stalls or hosts or waits:
             keys = *(f"{stall.group} {status.generation}" for stall in stalls), *hosts
+            keys += tuple(f"{node} {wait.attempt} {wait.state}" for node, wait in waits.items())
             waiting = (node.node for node in status.nodes if hosts and node.state == "unreachable")
-            nodes = *(stall.node for stall in stalls), *waiting
-            yield Alert("stalled", (*map(str, stalls), *hosts), dict.fromkeys(keys, 1), nodes)
+            nodes = *(stall.node for stall in stalls), *waiting, *waits
+            lines = *map(str, stalls), *hosts
+            if waits:
+                lines += (describe(waits),)
+            yield Alert("stalled", lines, dict.fromkeys(keys, 1), nodes)
 
     def _crash_loop(self, status: RunStatus) -> Iterator[Alert]:
-        looping: dict[str, _Failures] = {}
+        looping: dict[str, Failures] = {}
         for node in status.nodes:
             failures = self._failures.get(node.node)
             if failures is None or node.result or node.state == "finishing":
@@ -192,7 +208,7 @@ class Alerts:
         name = node_in_failure(cause)
         tasks = (node for node in status.nodes if node.node == name and node.values)
         values = (f"values: {row_text(task.values)}" for task in tasks)
-        return cause, *values, *_details(self._failures.get(name, _Failures()).details, cause)
+        return cause, *values, *_details(self._failures.get(name, Failures()).details, cause)
 
 
 def _details(details: str, cause: str) -> list[str]:

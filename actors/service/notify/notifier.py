@@ -44,6 +44,8 @@ class _Stored(Struct):
     """The record of sent alerts.  Its JSON key is `flood`, for compatibility with earlier releases.
     """
     waiting: Waiting = {}
+    failures: dict[str, alerts.Failures] = {}
+    """The nodes' recent failures, if Slurm runs the reconciler: one pass sees too few of them."""
 
 
 class Notifier:
@@ -71,7 +73,8 @@ class Notifier:
         waiting = self._stored.waiting
         self.outbox = Outbox(desired.file, waiting, self._lock, self._save, self._warn)
         self._reported: set[str] = set()
-        self._alerts, self._errors = alerts.Alerts(), ProvisioningErrors()
+        self._alerts = alerts.Alerts(self._stored.failures if desired.file.has_passes else None)
+        self._errors = ProvisioningErrors()
         # This instance only observes.  The one in `desired` decides whether the run ends.
         self._errors.goes_on = True
         self._events = desired.cluster.internals.subscriptions.reader(past=True)
@@ -155,6 +158,7 @@ class Notifier:
         self._errors.look(cluster, lambda _: None)
         seen = cluster.status(details=False)
         status = view_of_run(self._info(), desired, cluster.shape, seen)
+        waits = desired.stalled_waits()
         with self._lock:
             if self._ended.is_set():
                 return
@@ -166,7 +170,7 @@ class Notifier:
             self._deduplicator.forget("stopped")
             # Otherwise a block ends the run, and the notification of that end gives the cause.
             blocked = self._errors.why_stalled(seen) if desired.provisioning.goes_on else None
-            current_alerts = self._alerts.of_running(status, seen.stalled, blocked)
+            current_alerts = self._alerts.of_running(status, seen.stalled, blocked, waits)
             self._send(self._deduplicator.passed(current_alerts, status.at), status.run)
             self._send(self._deduplicator.passed_last(self._alerts.of_kept(status)), status.run)
 

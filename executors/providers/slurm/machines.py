@@ -1,7 +1,6 @@
 """Implements `Machines` and the provider for Slurm: submits, lists and cancels jobs."""
 
 import json
-import math
 import re
 import shlex
 import sys
@@ -34,9 +33,10 @@ from cluster_reconciler.executors.providers.common.first_process import (
     unused_timeout,
 )
 from cluster_reconciler.executors.providers.common.keeper_program import in_new_python
+from cluster_reconciler.executors.providers.remote import clock
 from cluster_reconciler.executors.providers.remote.agent.runner import full_path
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import SETTLE_TIME
-from cluster_reconciler.executors.providers.remote.machines.listing import SLOW_S
+from cluster_reconciler.executors.providers.remote.machines.listing import SLOW_S, QueueListing
 from cluster_reconciler.executors.providers.remote.machines.unfit_hosts import UnfitHosts
 from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
 from cluster_reconciler.executors.providers.remote.transport.host_names import parse_host
@@ -471,18 +471,32 @@ class SlurmProvider(MachinesProvider):
         """Return whether the jobs have turned out not to see the login host's `state_dir`."""
         return self._leases.disk is not None and self._leases.disk.is_unshared
 
+    def expect(
+        self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
+    ) -> None:
+        """Start tracking a node that an earlier reconciler process created.
+
+        A pass often inherits nodes without a job, as under a limit on submitted jobs.  Unless a
+        recent `sbatch` is unanswered, its first listing is enough to show that.
+        """
+        super().expect(identity, spec, lease_id)
+        if self.is_pass and lease_id is None and not self._has_unanswered(identity.run_id):
+            self._leases.records[identity].settled_at = clock.monotonic()
+
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
         """Return the details of the node's job, or None if it has none.
 
-        Under a limit on submitted jobs, each pass inherits nodes without a job.  If every `sbatch`
-        was answered, one listing is enough to show that.
+        A pass may end before its next regular listing, so it settles the question out of turn.
         """
         record = self._leases.records.get(identity)
-        is_open = self.is_pass and record is not None and record.machine is None
-        if record is None or not is_open or self._has_unanswered(identity.run_id):
+        if not self.is_pass or record is None or record.machine is not None:
             return super().find_lease(identity)
-        record.settled_at = -math.inf
-        if (found := super().find_lease(identity)) is None:
+        listing = self._leases.listing
+        assert isinstance(listing, QueueListing), "Slurm lists the ends of its jobs"
+        if clock.monotonic() >= record.settled_at:
+            listing.refresh_out_of_turn(identity.run_id, record.settled_at)
+        found = super().find_lease(identity)
+        if found is None and not record.is_unconfirmed:
             raise NeverOrdered("no job was submitted")
         return found
 
