@@ -1,14 +1,13 @@
-"""Compares the tasks of a recorded run with the rows that the tables of its matrices have now."""
+"""Compares the tasks of a run with the rows that the tables of its matrices have now."""
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Mapping
 
 from msgspec import Struct
 
 from cluster_reconciler.executors.text import printable, shortened, some
-from cluster_reconciler.messages import ClusterShape
-from cluster_reconciler.messages.freshness import Wanted
-from cluster_reconciler.messages.matrix import row_text
+from cluster_reconciler.messages import RunNodeGroupSpec
+from cluster_reconciler.messages.matrix import Rows, row_text
 from cluster_reconciler.messages.records import TaskKey, task_key
 from cluster_reconciler.messages.verdicts import Done, RowRemoved, Stale, Verdict
 
@@ -25,7 +24,7 @@ class TableEdit(Struct, frozen=True):
         """Return a new verdict for each success whose row was removed."""
         stale: dict[TaskKey, Verdict] = {}
         for task in self.removed:
-            match verdicts[task]:
+            match verdicts.get(task):
                 case Done():
                     stale[task] = Stale((RowRemoved(self.table),))
                 case Stale(reasons):
@@ -37,23 +36,24 @@ class TableEdit(Struct, frozen=True):
         rows = some([shortened(row_text(row)) for row in self.added], 3)
         return printable(
             f"{self.group} has no task yet for {rows}; "
-            f"`up --stale` adds tasks for the new rows of {self.table}"
+            f"`up --stale` adds tasks for the new rows of {self.table}, "
+            "as does `apply` while the run is up"
         )
 
 
-def table_edits(recorded: Mapping[str, Wanted], shape: ClusterShape) -> Iterator[TableEdit]:
-    """Compare each recorded group whose `matrix` is a table in the present `shape`."""
-    for group in shape.groups:
-        name = group.group_id
-        lifecycle = group.boot.lifecycle
-        if name not in recorded or not (lifecycle and lifecycle.matrix_table):
-            continue
-        tasks = frozenset(recorded[name].tasks)
-        rows = {task_key(name, node, row): row for node, row in shape.tasks_of(group).items()}
-        yield TableEdit(
-            name,
-            printable(os.path.basename(lifecycle.matrix_table)),
-            # The rows that a program has added were never in the table.
-            removed=frozenset() if group.open_matrix else tasks.difference(rows),
-            added=tuple(row for task, row in rows.items() if task not in tasks),
-        )
+def table_of(group: RunNodeGroupSpec) -> str:
+    """Return the path of the table that the group's `matrix` was read from, or "" if none."""
+    return group.boot.lifecycle.matrix_table if group.boot.lifecycle else ""
+
+
+def table_edit(group: RunNodeGroupSpec, tasks: Iterable[TaskKey], rows: Rows) -> TableEdit:
+    """Compare the `tasks` that a run has of this group with the present `rows` of its table."""
+    old = frozenset(tasks)
+    new = {task_key(group.group_id, "", row): row for row in rows}
+    return TableEdit(
+        group.group_id,
+        printable(os.path.basename(table_of(group))),
+        # The rows that a program has added were never in the table.
+        removed=frozenset() if group.open_matrix else old.difference(new),
+        added=tuple(row for task, row in new.items() if task not in old),
+    )

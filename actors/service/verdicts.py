@@ -1,8 +1,10 @@
 """Asks the decider which results of a live run are stale."""
 
+import os
 from collections import defaultdict
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
-from functools import cache
+from contextlib import suppress
+from functools import cache, lru_cache
 from itertools import chain, repeat
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
@@ -15,6 +17,7 @@ from cluster_reconciler.actors.control.api.short_status import AlikeTasks, Short
 from cluster_reconciler.actors.control.api.stale_jobs import with_verdict
 from cluster_reconciler.actors.control.run_dir.moved_outputs import current_outputs_folder
 from cluster_reconciler.actors.records.contents import Checker, is_untouched
+from cluster_reconciler.actors.records.edited_tables import TableEdit, table_edit, table_of
 from cluster_reconciler.actors.records.judge import FreshnessJudge, notices_of, sources_by_group
 from cluster_reconciler.actors.records.reader import condition_in, read
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
@@ -23,6 +26,7 @@ from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.made_from import Fingerprinter
 from cluster_reconciler.messages import ClusterShape
 from cluster_reconciler.messages.freshness import Assessment, Wanted, assess, wanted_in
+from cluster_reconciler.messages.matrix import Rows
 from cluster_reconciler.messages.records import Condition, JobRecord, TaskKey, task_key
 from cluster_reconciler.messages.verdicts import Stale, Verdict
 
@@ -79,7 +83,9 @@ def judged(
 
     recorder.flush()
     latest = recorder.latest()
+    edits = [*_table_edits(shape)]
     trimmed = _trimmed(status, shape, latest.values())
+    trimmed -= {edit.group for edit in edits if edit.removed}
     batches, done = _batched(unlisted_in(status), trimmed, latest, nodes, present_condition)
     checked = {done[batch.task].id: batch.condition for batch in batches if batch.condition}
     present = {job.id for job in done.values()}
@@ -90,11 +96,35 @@ def judged(
     wanted = _wanted(status, shape, [batch.task for batch in batches], trimmed)
     sources = sources_by_group(shape, file.elsewhere)
     assessment = judge.assess(wanted, sources, done, chain(covered, past))
+    for edit in edits:
+        assessment.verdicts.update(edit.outdated(assessment.verdicts))
     if not before:  # The results of an ending run are saved, and the notices would outlive it.
-        status = replace(status, warnings=(*status.warnings, *notices_of(assessment)))
+        notices = notices_of(assessment) + [edit.notice() for edit in edits if edit.added]
+        status = replace(status, warnings=(*status.warnings, *notices))
     if isinstance(status, ShortStatus):
         status = replace(status, unlisted=tuple(_by_verdict(status.unlisted, batches, assessment)))
     return with_assessment(status, assessment)
+
+
+def _table_edits(shape: ClusterShape) -> Iterator[TableEdit]:
+    """Yield how each readable table of a `matrix` has been edited since it was applied."""
+    for group in filter(table_of, shape.groups):
+        with suppress(OSError):
+            facts = os.stat(table_of(group))
+            rows = _rows_in(table_of(group), (facts.st_ino, facts.st_size, facts.st_ctime_ns))
+            if rows and rows != group.matrix:
+                tasks = (task_key(group.group_id, "", row) for row in group.matrix)
+                yield table_edit(group, tasks, rows)
+
+
+@lru_cache(maxsize=4)
+def _rows_in(path: str, _version: object) -> Rows:
+    """Return the rows of a table, or none if it has a fault, which `status` reports anyway."""
+    from cluster_reconciler.actors.shapes.syntax import table  # noqa: PLC0415  # few runs have one
+
+    with suppress(table.BadTable):
+        return table.read_table(path).rows
+    return ()
 
 
 def _batched(

@@ -52,6 +52,19 @@ def test_closing_a_table_changes_nothing_and_an_edited_cell_outdates_only_its_ro
     assert "stale" not in user("results")
 
 
+@pytest.mark.process
+def test_an_edited_cell_also_shows_while_the_run_is_up(user):
+    user("up -d --keep")
+    assert "stale" not in user("wait")
+
+    Path("rows.csv").write_text("lr\n1\n30\n")
+
+    shown = user("results")
+    assert shown.count("stale: its row is no longer in rows.csv") == 1
+    assert "t has no task yet for lr=30;" in shown
+    user("down")
+
+
 def test_runs_keep_their_order_and_their_own_times_after_the_clock_was_set_back(monkeypatch):
     now = time.time_ns()
     ends = {"fast": now + TWO_DAYS_NS, "right": now, "slow": now - 10 * TWO_DAYS_NS}

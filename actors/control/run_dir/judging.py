@@ -21,7 +21,7 @@ from cluster_reconciler.actors.control.run_dir.recorded import kept_logs, record
 from cluster_reconciler.actors.control.run_dir.results import with_accounts
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles
 from cluster_reconciler.actors.logs.scalars import Printed
-from cluster_reconciler.actors.records.edited_tables import table_edits
+from cluster_reconciler.actors.records.edited_tables import table_edit, table_of
 from cluster_reconciler.actors.records.groups import sources_in
 from cluster_reconciler.actors.records.judge import FreshnessJudge, notices_of, sources_by_group
 from cluster_reconciler.actors.records.live import NOT_FETCHED
@@ -86,7 +86,10 @@ class StartJudge:
         verdicts = assessment.verdicts
         if is_last:
             notices = notices_of(assessment)
-            for edit in table_edits(wanted, shape) if shape else ():
+            for group in shape.groups if shape else ():
+                if group.group_id not in wanted or not table_of(group):
+                    continue
+                edit = table_edit(group, wanted[group.group_id].tasks, group.matrix)
                 verdicts |= edit.outdated(verdicts)
                 if edit.added:
                     notices.append(edit.notice())
