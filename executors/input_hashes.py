@@ -18,9 +18,11 @@ from cluster_reconciler.executors import fingerprints, matrix_files
 from cluster_reconciler.executors.copied_files import raise_if_set
 from cluster_reconciler.executors.listings import Listing
 from cluster_reconciler.executors.node.trees.listing import version_of
+from cluster_reconciler.executors.row_files import source_of
 from cluster_reconciler.executors.synced import write_whole
 from cluster_reconciler.messages.matrix import MatrixFiles
 from cluster_reconciler.messages.records import STAMPED
+from cluster_reconciler.messages.row_files import RowFiles
 
 SKIPPED = frozenset({".git", "__pycache__", ".results", ".origins", ".live"})
 """The folders that are not hashed, because merely using the data changes them."""
@@ -48,12 +50,27 @@ class InputFiles(msgspec.Struct, frozen=True):
     """If this is set, only the files that it matches count."""
     value: str = ""
     """Narrows `matched` to the files of the task that has this value."""
+    named: RowFiles | None = None
+    """If this is set, only what `cells` name counts, besides the files of `matched`."""
+    cells: tuple[str, ...] = ()
+    is_of_one_task: bool = False
+
+    @property
+    def is_divided(self) -> bool:
+        """Return whether these are the own files of tasks, and no input that all of them share."""
+        return bool(self.matched or self.named)
+
+    @property
+    def is_one_match(self) -> bool:
+        """Return whether this is a single file, which `files` has given to a task."""
+        if self.named or not self.matched:
+            return False
+        return self.is_of_one_task and not self.matched.shards
 
     @property
     def location(self) -> str:
         """Return the path of the only file of a task, or else `path`."""
-        is_one = self.matched and self.value and not self.matched.shards
-        return os.path.join(self.path, self.value) if is_one else self.path
+        return os.path.join(self.path, self.value) if self.is_one_match else self.path
 
 
 class Scan(msgspec.Struct, frozen=True):
@@ -80,7 +97,8 @@ class KnownHashes:
     def __init__(self, source: InputFiles, cache: Path | None, stop: threading.Event) -> None:
         """Prepare to save the hashes in the folder `cache`, for other processes to reuse."""
         pattern = source.matched.pattern if source.matched else ""
-        key = os.fsencode(source.path + source.skipped + pattern)
+        variables = repr(source.named.variables) if source.named else ""
+        key = os.fsencode(source.path + source.skipped + pattern + variables)
         self._file = cache and cache / hashlib.sha256(key).hexdigest()[:32]
         self._stop, self._lock = stop, threading.Lock()
         self._hashes: _Hashes = {}
@@ -182,12 +200,13 @@ class HashedInput:
                 self._known.load()
                 scan = _scan(self._source, self._hash, self._stop)
                 listing = scan.listing or {}
-                if not self._source.value:
+                # Groups with other rows may share the hashes of `named`.
+                if not (self._source.is_of_one_task or self._source.named):
                     self._known.keep_only(listing)
                 if len(listing) > MANY_FILES:
                     now = time.monotonic()
                     reusable_until = now + REUSE_FACTOR * (now - began - self._reading_s)
-            if not self._source.value:  # Each task would write the hashes of all.
+            if not self._source.is_of_one_task:  # Each task would write the hashes of all.
                 self._known.save()
         finally:
             with self._changed:
@@ -206,7 +225,7 @@ class HashedInput:
         try:
             digest = self._known.read(key, path, info)
         except OSError as error:
-            is_of_all_tasks = self._source.matched and not self._source.value
+            is_of_all_tasks = self._source.is_divided and not self._source.is_of_one_task
             if not is_of_all_tasks or isinstance(error, FileNotFoundError):
                 raise
             raise_if_set(self._stop)
@@ -228,8 +247,9 @@ def _scan(
 ) -> Scan:
     began, sizes, times = time.monotonic(), hashlib.sha256(), hashlib.sha256()
     listing: Listing = {}
-    if source.matched:
-        changed_at, paths = 0.0, _matches(source.matched, source.value)
+    if source.is_divided:
+        changed_at = 0.0
+        paths = _own_paths(source)
     else:
         changed_at = os.lstat(source.path).st_ctime
         paths = _walk(os.path.realpath(source.path, strict=True), source.skipped)
@@ -258,6 +278,20 @@ def fingerprint_of(listing: Listing) -> str:
     for path in sorted(listing):
         total.update(os.fsencode(f"{path}\0{listing[path]}\0"))
     return total.hexdigest()[:16]
+
+
+def _own_paths(source: InputFiles) -> Iterator[tuple[str, str]]:
+    """Yield the listed name and the full path of each own file of one task, or of all tasks."""
+    if source.matched:
+        yield from _matches(source.matched, source.value)
+    if source.named:
+        for cell in source.cells:
+            full_path = source_of(source.named, cell)
+            if os.path.isdir(full_path):
+                for path, inner in _walk(os.path.realpath(full_path), ""):
+                    yield os.path.join(cell, path), inner
+            else:
+                yield cell, full_path
 
 
 def _matches(files: MatrixFiles, value: str) -> Iterator[tuple[str, str]]:

@@ -9,6 +9,7 @@ import os
 import stat
 import threading
 import time
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from datetime import datetime
@@ -46,8 +47,9 @@ from cluster_reconciler.executors.redaction.secret_words import (
     without_evident_secrets,
 )
 from cluster_reconciler.messages import BootSpec, LogicalNodeSpec, RunNodeGroupSpec
-from cluster_reconciler.messages.matrix import MatrixFiles
+from cluster_reconciler.messages.matrix import MatrixFiles, Row
 from cluster_reconciler.messages.records import MIXED, STAMPED, Fingerprints, MadeFrom, Settings
+from cluster_reconciler.messages.row_files import RowFiles
 from cluster_reconciler.messages.spec_changes import COPY
 from cluster_reconciler.messages.verdicts import CodeGaps, Difference
 
@@ -87,6 +89,7 @@ class Sources(Struct, frozen=True, kw_only=True, omit_defaults=True):
     inputs: dict[str, str] = {}
     outputs_to: str = ""
     matrix_files: MatrixFiles | None = None
+    row_files: RowFiles | None = None
     elsewhere: "dict[str, Sources]" = {}
     """The group's sources under each other provider's defaults, by the provider's name."""
 
@@ -124,9 +127,11 @@ class Sources(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def _with_paths(self, convert: Callable[[str], str]) -> "Sources":
         files = self.matrix_files
+        named = self.row_files
         return replace(
             self,
             matrix_files=files and replace(files, folder=convert(files.folder)),
+            row_files=named and replace(named, folder=convert(named.folder)),
             copy=self.copy and convert(self.copy),
             workdir=self.workdir and convert(self.workdir),
             outputs_to=self.outputs_to and convert(self.outputs_to),
@@ -154,6 +159,7 @@ def sources_of(
         arguments=workdir_code.arguments_named(boot) if workdir else (),
         env_file=tuple(boot.env_file),
         matrix_files=boot.matrix_files,
+        row_files=boot.row_files,
         env_names=tuple(sorted(boot.env)) if boot.env_file else (),
         inputs=dict(boot.lifecycle.inputs) if boot.lifecycle else {},
         outputs_to=boot.lifecycle.outputs_to if boot.lifecycle and boot.lifecycle.outputs else "",
@@ -161,11 +167,54 @@ def sources_of(
 
 
 def own_files_of(spec: LogicalNodeSpec) -> InputFiles | None:
-    """Return the files that `files` in a `matrix` gives to this task alone, if any."""
-    files = spec.boot.matrix_files
-    if files is None or files.variable not in spec.values:
+    """Return the files that `files` or `row_files` give to this task alone, if any."""
+    if not (spec.boot.has_own_files and spec.values):
         return None
-    return InputFiles(files.folder, matched=files, value=spec.values[files.variable])
+    matched = spec.boot.matrix_files
+    files = files_of_rows(matched, spec.boot.row_files, [spec.values])
+    value = spec.values.get(matched.variable, "") if matched else ""
+    return replace(files, value=value, is_of_one_task=True)
+
+
+def files_of_rows(
+    matched: MatrixFiles | None, named: RowFiles | None, rows: Iterable[Row]
+) -> InputFiles:
+    """Return all files of `matched`, and those that the rows name.  One of the two must be set."""
+    either = named or matched
+    assert either is not None
+    cells = named.cells_in(rows) if named else ()
+    return InputFiles(either.folder, matched=matched, named=named, cells=cells)
+
+
+class TaskListings:
+    """Divides the hashes of the own files of a group's tasks among those tasks."""
+
+    def __init__(self, files: InputFiles, matches: Listing, named: Listing) -> None:
+        self._files = files
+        self._named = named
+        self._paths = sorted(named)
+        self.by_value: dict[str, Listing] = {}
+        """The matches of `files`, by the value of the tasks that get them."""
+        if files.matched:
+            for path, content in matches.items():
+                self.by_value.setdefault(files.matched.value_of(path), {})[path] = content
+
+    def of(self, row: Row) -> Listing:
+        """Return the listing that a scan of this task's files would give."""
+        listing: Listing = {}
+        if matched := self._files.matched:
+            listing |= self.by_value.get(row.get(matched.variable, ""), {})
+        if named := self._files.named:
+            for cell in named.cells_of(row).values():
+                listing |= {path: self._named[path] for path in self._paths_of(cell)}
+        return listing
+
+    def _paths_of(self, cell: str) -> list[str]:
+        if cell in self._named:
+            return [cell]
+        folder = cell.removesuffix("/")
+        first = bisect_left(self._paths, f"{folder}/")
+        return self._paths[first : bisect_left(self._paths, f"{folder}0")]  # "0" follows "/".
 
 
 def settings_of(boot: BootSpec, count: int, *, is_matrix: bool) -> Settings:
@@ -296,7 +345,7 @@ class Fingerprinter:
         The timeout works even if the disk hangs.  With `may_reuse`, a folder with many files is not
         hashed again if that was done recently.
         """
-        whole = replace(source, value="")
+        whole = replace(source, value="", cells=(), is_of_one_task=False)
         known = self._known.setdefault(whole, KnownHashes(whole, self._cache, self._stop))
         hashed = self._inputs.setdefault(source, HashedInput(source, known, self._stop))
         wait = partial(hashed.scan, time.monotonic(), may_reuse=may_reuse)
@@ -305,33 +354,44 @@ class Fingerprinter:
                 scan = wait(WAIT_S if wait_s is None else wait_s)
             except TimeoutError:
                 name = source.matched.pattern if source.matched else source.path
+                name = "of row_files" if source.named else name
                 self._report_once(f"still reading the input {name}, to know when it changes")
                 scan = wait(wait_s)
             if scan:
                 # A listing serves to name changed files, which a task's only file does not need.
-                if not source.matched or (source.value and source.matched.shards):
+                has_several = source.is_of_one_task and not source.is_one_match
+                if has_several or not source.is_divided:
                     self._remember(scan.fingerprint, scan.listing or {})
                 self._by_stamp[scan.stamp] = scan.fingerprint
             return scan
         return None
 
-    def of_tasks(self, files: MatrixFiles, wait_s: float | None) -> dict[str, str | None] | None:
-        """Return the fingerprint of each task's own files by the task's value, as `scan` would.
+    def of_tasks(self, files: InputFiles, wait_s: float | None) -> TaskListings | None:
+        """Hash the own files of all tasks of a group.
 
-        A task with an unreadable file has None.  Return None if the files cannot be listed, or not
-        be read within `wait_s` seconds.
+        Return None if the files cannot be listed, or not be read within `wait_s` seconds.
         """
-        scan = self.scan(InputFiles(files.folder, matched=files), wait_s)
-        if scan is None:
+        found = []
+        for part in (replace(files, named=None, cells=()), replace(files, matched=None)):
+            listing: Listing = {}
+            if part.is_divided:
+                if (scan := self.scan(part, wait_s)) is None:
+                    return None
+                listing = scan.listing or {}
+            found.append(listing)
+        return TaskListings(files, *found)
+
+    def of_task(self, listing: Listing, recorded: str | None) -> str | None:
+        """Return the fingerprint of a task's own files, or None if one of them is unreadable.
+
+        If it is not the `recorded` one, `differences` can then name the changed files.
+        """
+        if UNREADABLE in listing.values():
             return None
-        by_value: dict[str, Listing] = {}
-        for path, content in (scan.listing or {}).items():
-            by_value.setdefault(files.value_of(path), {})[path] = content
-        found = {value: fingerprint_of(listing) for value, listing in by_value.items()}
-        for value in found if files.shards else ():
-            self._remember(found[value], by_value[value])
-        unreadable = (value for value, own in by_value.items() if UNREADABLE in own.values())
-        return {**found, **dict.fromkeys(unreadable)}
+        fingerprint = fingerprint_of(listing)
+        if recorded and recorded != fingerprint:
+            self._remember(fingerprint, listing)
+        return fingerprint
 
     def last_scan(self, source: InputFiles) -> Scan | None:
         """Hash the input `source` as a run ends, or only its files' metadata if reading is slow."""
@@ -409,7 +469,7 @@ class Fingerprinter:
         for hashed in [*self._inputs.values()]:
             hashed.join(WAIT_S)
         for source, known in [*self._known.items()]:
-            if source.matched:  # The scans of single tasks leave that for later.
+            if source.is_divided:  # The scans of single tasks leave that for later.
                 known.save()
 
     def _rewritten(self, source: str, before: str | None, scan: Scan) -> str:

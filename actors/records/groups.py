@@ -50,6 +50,7 @@ def group_record(
         env_names=sources.env_names,
         inputs=sources.inputs,
         matrix_files=sources.matrix_files,
+        row_files=sources.row_files,
     )
 
 
@@ -71,5 +72,6 @@ def sources_in(group: GroupRecord, project: str) -> Sources:
         env_names=group.env_names,
         inputs=group.inputs,
         matrix_files=group.matrix_files,
+        row_files=group.row_files,
         outputs_to=group.outputs_to,
     ).under(project)

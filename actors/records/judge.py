@@ -17,11 +17,13 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.records.groups import portable_digest
 from cluster_reconciler.actors.records.homes import results_folders
 from cluster_reconciler.executors.copied_files import matching
-from cluster_reconciler.executors.input_hashes import fingerprint_of
+from cluster_reconciler.executors.input_hashes import InputFiles, fingerprint_of
 from cluster_reconciler.executors.made_from import (
     WAIT_S,
     Fingerprinter,
     Sources,
+    TaskListings,
+    files_of_rows,
     settings_of,
     sources_of,
 )
@@ -33,7 +35,7 @@ from cluster_reconciler.executors.text import printable, some
 from cluster_reconciler.executors.workdir_code import JobTimes, edits_among
 from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec
 from cluster_reconciler.messages.freshness import Assessment, OwnFiles, Wanted, assess
-from cluster_reconciler.messages.matrix import MatrixFiles
+from cluster_reconciler.messages.matrix import Row
 from cluster_reconciler.messages.records import (
     OWN_FILES,
     Condition,
@@ -129,7 +131,7 @@ class FreshnessJudge:
         self._folders = results_folders(homes)
         self._fingerprints: dict[str, Fingerprints] = {}
         self._gaps: dict[tuple[str | None, ...], CodeGaps] = {}
-        self._of_tasks: dict[MatrixFiles, dict[str, str | None] | None] = {}
+        self._of_tasks: dict[InputFiles, TaskListings | None] = {}
 
     def assess(
         self,
@@ -161,9 +163,9 @@ class FreshnessJudge:
         deadline = monotonic() + WAIT_S
         # These come first, so that their many listings do not push out those of the code.
         own_files = {
-            name: self._own_files(wanted[name], matched, deadline)
+            name: self._own_files(wanted[name], sources[name], records, deadline)
             for name in begun & sources.keys()
-            if (matched := sources[name].matrix_files)
+            if sources[name].matrix_files or sources[name].row_files
         }
         current = {name: self._now(sources[name], deadline) for name in sources if name in begun}
         fetched = (job for job in jobs if job.outcome == "succeeded" and job.outputs)
@@ -185,7 +187,7 @@ class FreshnessJudge:
                 named[name],
                 code_gaps=self._gaps_of(sources[name], current[name], times),
                 own_files=(*own_files.get(name, {}).items(),),
-                new_files=self._new_files(wanted[name], sources[name].matrix_files),
+                new_files=self._new_files(wanted[name], sources[name], deadline),
             )
         elsewhere = {
             name: {at: self._now(there, deadline) for at, there in sources[name].elsewhere.items()}
@@ -225,24 +227,41 @@ class FreshnessJudge:
             self._gaps[key] = self._fingerprinter.gaps_of(sources, now, times)
         return self._gaps[key]
 
-    def _own_files(
-        self, group: Wanted, files: MatrixFiles, deadline: float
-    ) -> dict[TaskKey, OwnFiles]:
-        """Return the files that each of the group's tasks would get now."""
+    def _listings(self, group: Wanted, sources: Sources, deadline: float) -> TaskListings | None:
+        files = files_of_rows(sources.matrix_files, sources.row_files, map(_row_of, group.tasks))
         if files not in self._of_tasks:
             self._of_tasks[files] = self._fingerprinter.of_tasks(files, self._time_until(deadline))
-        found, own = self._of_tasks[files], {}
+        return self._of_tasks[files]
+
+    def _own_files(
+        self,
+        group: Wanted,
+        sources: Sources,
+        records: Mapping[TaskKey, JobRecord],
+        deadline: float,
+    ) -> dict[TaskKey, OwnFiles]:
+        """Return the files that each of the group's tasks would get now."""
+        found = self._listings(group, sources, deadline)
+        matched = sources.matrix_files
+        own = {}
         for task in group.tasks:
-            value = _value_in(task, files)
-            fingerprint = None if found is None else found.get(value, NO_FILES)
-            own[task] = OwnFiles(fingerprint, OWN_FILES if files.shards else printable(value))
+            row = _row_of(task)
+            name = OWN_FILES
+            had = None
+            if matched and not (matched.shards or sources.row_files):
+                name = printable(row.get(matched.variable, ""))
+            elif job := records.get(task):
+                had = (job.made_from.inputs or {}).get(OWN_FILES)
+            fingerprint = self._fingerprinter.of_task(found.of(row), had) if found else None
+            own[task] = OwnFiles(fingerprint, name)
         return own
 
-    def _new_files(self, group: Wanted, files: MatrixFiles | None) -> tuple[str, ...]:
+    def _new_files(self, group: Wanted, sources: Sources, deadline: float) -> tuple[str, ...]:
         """Return the present matches that belong to none of the group's tasks."""
-        if files is None or not (found := self._of_tasks[files]):
+        files = sources.matrix_files
+        if files is None or not (found := self._listings(group, sources, deadline)):
             return ()
-        values = found.keys() - {_value_in(task, files) for task in group.tasks}
+        values = found.by_value.keys() - {_row_of(task).get(files.variable) for task in group.tasks}
         with suppress(OSError):
             return tuple(sorted(path for value in values for path in paths_of(files, value)))
         return ()
@@ -273,8 +292,8 @@ def notices_of(assessment: Assessment) -> list[str]:
     ]
 
 
-def _value_in(task: TaskKey, files: MatrixFiles) -> str:
-    return "" if isinstance(task[1], str) else dict(task[1]).get(files.variable, "")
+def _row_of(task: TaskKey) -> Row:
+    return {} if isinstance(task[1], str) else dict(task[1])
 
 
 def _successes_of_steps(

@@ -295,7 +295,7 @@ def version_of(stored: Stored) -> int:
 
 def _version_of_boot(boot: BootSpec) -> int:
     own = boot.lifecycle or Lifecycle()
-    if own.require_outputs or own.max_failures:
+    if own.require_outputs or own.max_failures or own.row_files:
         return 8
     if own.matrix_files or own.matrix_table or own.requirements:
         return 7

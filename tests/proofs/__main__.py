@@ -200,6 +200,9 @@ PROOFS = {
         "a task for each file, and shards, in turns with Snakemake and GNU parallel",
         "tests.proofs.folder_costs",
     ),
+    "sheet-costs": Proof(
+        "a sample sheet with files in its rows, in turns with Snakemake", "tests.proofs.sheet_costs"
+    ),
     "transfer-speed": Proof("trees over SSH, compared with rsync", "tests.proofs.transfer_speed"),
     "transfer-breaks": Proof(
         "cuts of the link and kills of the reconciler during transfers",

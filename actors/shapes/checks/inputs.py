@@ -46,8 +46,12 @@ def judge_inputs(document: Document, checked: Checked, *, takes_over: Callable[[
     sent: dict[str, Path] = {}
     for path, group in checked.groups.items():
         _judge_task_inputs(document, checked, path)
-        if group.matrix_files:
-            _judge_matrix_files(document, checked, path)
+        if group.matrix_files or group.of_lifecycle("row_files"):
+            _judge_own_files(document, checked, path, takes_over)
+        elif group.matrix_table and not (checked.file.controller or document.faults):
+            from cluster_reconciler.actors.shapes.checks.row_files import suggest_row_files
+
+            suggest_row_files(document, path, group)
         problems = [*_env_file_problems(document, checked, path)]
         for key_path, name, source in _usable(document, checked, path):
             source_problems = [*_source_problems(document, key_path, source)]
@@ -139,11 +143,14 @@ def _judge_task_inputs(document: Document, checked: Checked, path: Path) -> None
         _judge_outputs(document, checked, path, FILE, is_file=True)
 
 
-def _judge_matrix_files(document: Document, checked: Checked, path: Path) -> None:
+def _judge_own_files(
+    document: Document, checked: Checked, path: Path, takes_over: Callable[[], bool]
+) -> None:
     """Refuse the settings with which a task would not get just its own files, or a later step
     would get the result of a removed file.
     """
     from cluster_reconciler.actors.shapes.checks.matrix_files import clashes_of
+    from cluster_reconciler.actors.shapes.checks.row_files import judge_row_files
 
     key_path = (*path, "matrix")
     if document.faults:
@@ -164,6 +171,8 @@ def _judge_matrix_files(document: Document, checked: Checked, path: Path) -> Non
             document.conflict(written_at, cause, "write copy in place of workdir")
     for cause, remedy in clashes_of(groups[path], [*groups.values()]):
         document.conflict(key_path, cause, remedy)
+    if groups[path].boot.row_files:
+        judge_row_files(document, path, groups, takes_over)
 
 
 def _env_file_problems(document: Document, checked: Checked, path: Path) -> Iterator[_Problem]:

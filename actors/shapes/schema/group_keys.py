@@ -66,6 +66,15 @@ class GroupKeys(TypedDict, total=False):
             replaces=False,
         ),
     ]
+    row_files: Annotated[
+        tuple[str, ...] | Sequence[str],
+        Key(
+            "The variables of matrix whose values are paths.  Each task gets only the files and "
+            "folders that its row names, and is stale only if those change.",
+            to="boot.lifecycle.row_files",
+            hint='such as row_files = ["image", "mask"]',
+        ),
+    ]
     open_matrix: Annotated[
         bool,
         Key(

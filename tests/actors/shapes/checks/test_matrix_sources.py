@@ -16,7 +16,7 @@ from cluster_reconciler.actors.shapes.schema.json_schema import json_schema
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.actors.shapes.syntax import table
 from cluster_reconciler.executors import copied_files, fingerprints, matrix_files
-from cluster_reconciler.executors.made_from import Fingerprinter
+from cluster_reconciler.executors.made_from import Fingerprinter, files_of_rows
 from cluster_reconciler.executors.named_inputs import left_out_of
 from cluster_reconciler.messages.matrix import MatrixFiles
 
@@ -197,10 +197,11 @@ def test_an_unreadable_file_leaves_only_its_own_task_unchecked(project, monkeypa
     monkeypatch.setattr(fingerprints, "digest_of", refusing)
 
     with closing(Fingerprinter()) as fingerprinter:
-        found = fingerprinter.of_tasks(MatrixFiles("f", str(project), "texts/*"), None)
+        files = files_of_rows(MatrixFiles("f", str(project), "texts/*"), None, ())
+        found = fingerprinter.of_tasks(files, None)
 
-    assert found["texts/a.txt"]
-    assert found["texts/b.md"] is None
+    assert fingerprinter.of_task(found.of({"f": "texts/a.txt"}), None)
+    assert fingerprinter.of_task(found.of({"f": "texts/b.md"}), None) is None
 
 
 def test_a_remembered_search_notices_a_new_file(project, monkeypatch):
