@@ -85,6 +85,7 @@ from cluster_reconciler.executors.node.shared_directories import (
     recorded_ends,
     survey,
 )
+from cluster_reconciler.executors.node.spoiled import Guard, deflated, inflated, prepare_restore
 from cluster_reconciler.executors.node.sync import in_node, serve
 from cluster_reconciler.executors.node.task_directories import begin_turn, machine_of
 from cluster_reconciler.executors.node.trees.delivery import INPUTS, delivered
@@ -507,6 +508,17 @@ class Agent:
         folder = self._directories.folder(request["name"])
         use_workdir(folder, request["workdir"], request["in_place"])
         return {}
+
+    def on_prepare_restore(self, request: Message) -> None:
+        """Find the sent files that an earlier try has spoiled, in a worker process."""
+        self._in_worker(request)
+
+    def do_prepare_restore(self, request: Message) -> Message:
+        """Return the paths of the sent files that the node needs again."""
+        folder = self._directories.folder(request["name"])
+        work = self._directories.work(request["name"])
+        guard = Guard(**inflated(request["guard"]))
+        return {"paths": deflated(prepare_restore(folder, work, guard))}
 
     def on_check_workdir(self, request: Message) -> None:
         """Check, without a node, that jobs could run in the folder that `workdir` names."""

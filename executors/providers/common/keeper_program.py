@@ -62,6 +62,7 @@ _AGENTS = (
     "files",
     "checkpoints",
     "live",
+    "spoiled",
     "task_directories",
     "workdirs",
     "directories",

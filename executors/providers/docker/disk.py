@@ -176,11 +176,11 @@ class Disk:
                     http.send(b"0\r\n\r\n")
                 answer(connection).close()
 
-    def run(self, code: str, seconds: float = WORK_S) -> bytes | None:
+    def run(self, code: str, seconds: float = WORK_S, *, user: str = "") -> bytes | None:
         """Run shell code in the container's working folder, and return its output.  Return None if
-        the shell did not reach the end of the code.
+        the shell did not reach the end of the code.  `user` replaces the container's user.
         """
-        exec_id = self.engine.new_exec(self.container["Id"])
+        exec_id = self.engine.new_exec(self.container["Id"], user=user)
         frames, printed = Frames(), bytearray()
         with self.engine.connection() as connection, _broken_as_no_answer():
             start_exec(connection, exec_id, seconds).close()

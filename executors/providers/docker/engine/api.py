@@ -135,11 +135,18 @@ class Engine:
         return sum(container.get("SizeRw") or 0 for container in listed)
 
     def new_exec(
-        self, container: str, words: Sequence[str] = ("/bin/sh",), *, has_terminal: bool = False
+        self,
+        container: str,
+        words: Sequence[str] = ("/bin/sh",),
+        *,
+        has_terminal: bool = False,
+        user: str = "",
     ) -> str:
         """Create an exec instance in the container, and return its id for `start_exec`."""
         streams = {"AttachStdin": True, "AttachStdout": True, "AttachStderr": True}
         body = streams | {"Cmd": words, "Tty": has_terminal}
+        if user:
+            body["User"] = user
         return str(self.call(f"POST /containers/{container}/exec", body, 2 * ANSWER_S)["Id"])
 
     def find(self, path: str) -> Json | None:

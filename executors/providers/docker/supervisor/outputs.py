@@ -7,12 +7,14 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from datetime import datetime
 from functools import partial
 from os import fsdecode, fsencode
 from shlex import quote
 
 from msgspec import Struct
 
+from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.files import LARGE_BYTES, may_be_mistyped
 from cluster_reconciler.executors.node.globs import covers, parts_of
 from cluster_reconciler.executors.node.trees.listing import Entry
@@ -24,7 +26,11 @@ from cluster_reconciler.executors.providers.docker.disk import Disk, pieces_of
 from cluster_reconciler.executors.providers.docker.engine.api import Refused
 from cluster_reconciler.executors.providers.docker.scripts import lives
 from cluster_reconciler.executors.providers.docker.supervisor import record
+from cluster_reconciler.executors.providers.docker.supervisor.image_files import (
+    unchanged_from_image,
+)
 from cluster_reconciler.executors.providers.docker.supervisor.upload import uploaded
+from cluster_reconciler.executors.text import quoted, some
 from cluster_reconciler.messages import AttemptIdentity, FetchAnswer, Fetched, NotFetched
 
 LISTING_S = 5.0
@@ -160,6 +166,9 @@ class Fetch:
         self._waiting: list[_Part] = []
         self._behind_links: Counter[str] = Counter()
         """The number of bytes fetched through each symbolic link, by its path."""
+        self._created = int(datetime.fromisoformat(disk.container["Created"]).timestamp())
+        self._older: dict[str, str] = {}
+        """The names of the fetched files that are older than the container, by their full paths."""
 
     def bring(self, patterns: Sequence[str]) -> list[str]:
         """Copy the files that match `patterns` out of the container, and return the patterns that
@@ -179,7 +188,21 @@ class Fetch:
                 self._waiting.append(_Part(name, self._full(name), (), is_filtered))
         while self._waiting:
             self._receive(self._waiting.pop())
+        if self._older:
+            with suppress(ProviderError):  # The fetch matters more.
+                self._warn_of_image_files()
         return [pattern for pattern, paths in matches.items() if not paths]
+
+    def _warn_of_image_files(self) -> None:
+        sent = {path for upload in uploaded(self._disk).values() for path in upload["paths"]}
+        unsent = {path for path, name in self._older.items() if name not in sent}
+        if old := unchanged_from_image(self._disk, unsent):
+            logger.warning(
+                "fetched to {}, although it is from the image and the job has not written it: {}; "
+                "list it in .dockerignore, and build the image again",
+                self._transfer.folder,
+                some(sorted(quoted(self._older[path]) for path in old), 3),
+            )
 
     def _match(self, pattern: str) -> list[str]:
         parts = parts_of(pattern)
@@ -248,6 +271,8 @@ class Fetch:
         elif member.islnk() and not self._destination(part, real, tarfile.TarInfo(member.linkname)):
             self._waiting.append(_Part(name, source, part.above))
             return None
+        if member.isreg() and member.mtime < self._created:
+            self._older[source.rstrip("/")] = name
         if real != self._full(part.name) and member.isreg():
             self._behind_links[part.name] += member.size
             if self._behind_links[part.name] >= LARGE_BYTES:

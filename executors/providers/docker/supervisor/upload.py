@@ -10,7 +10,7 @@ import posixpath
 import stat
 import tarfile
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from functools import partial
@@ -20,23 +20,36 @@ from typing import TypeVar
 
 from cluster_reconciler.executors import code
 from cluster_reconciler.executors.named_inputs import excluded_from_copy
+from cluster_reconciler.executors.node.spoiled import Guard
 from cluster_reconciler.executors.node.trees.listing import Entry, Tree, name_of
 from cluster_reconciler.executors.node.trees.stream import Progress
 from cluster_reconciler.executors.provider import ProviderError, Wait
 from cluster_reconciler.executors.providers.common.reporter import copy_text
+from cluster_reconciler.executors.providers.common.restoring import guard_of, restoring_tree
 from cluster_reconciler.executors.providers.docker.containers import COPY_OF, OWN_FOLDER
 from cluster_reconciler.executors.providers.docker.disk import Disk, entry
 from cluster_reconciler.executors.providers.docker.engine.api import Json, NoAnswer
 from cluster_reconciler.executors.providers.docker.scripts import node as node_scripts
+from cluster_reconciler.executors.providers.docker.supervisor.image_files import (
+    PATHS_AT_ONCE,
+    remove_old_data,
+)
 from cluster_reconciler.executors.providers.docker.supervisor.shell import Shell
 from cluster_reconciler.messages import BootstrapSessionSpec, Lifecycle, LifeSpec
 
 NOTE = "supplied"
-PATHS_AT_ONCE, REPORT_S = 500, 0.5
+REPORT_S = 0.5
 RECENT_S = 2
 """A file that changed less than this many seconds before an upload is sent again by the next
 upload.  A container reports mtimes only in whole seconds, which could hide a further change.
 """
+
+# It prints one letter: the path is behind a link, present or missing.
+_LOOK = """cr_look() {
+  cr_x=$1
+  while cr_x=${cr_x%/*}; [ "$cr_x" != . ]; do [ ! -h "$cr_x" ] || { printf l; return; }; done
+  if [ -e "$1" ] || [ -h "$1" ]; then printf p; else printf m; fi
+}"""
 
 T = TypeVar("T")
 
@@ -61,6 +74,8 @@ class Uploader:
         "", the folder's current contents are uploaded.
         """
         self._life = life or LifeSpec(0)
+        self._start = start
+        self._guard = guard_of(start)
         results = (*lifecycle.outputs, lifecycle.outputs_to) if lifecycle.outputs else ()
         self._left_out = (*results, *start.left_out, *excluded_from_copy(start.boot))
         self.is_wanted = bool(self._folder or self._snapshot or self._life.has_inputs)
@@ -94,6 +109,7 @@ class Uploader:
                 self._hand_over_folder()
             if self.is_wanted:
                 self.recall()
+                self._remove_old_data()
                 self._bring_code()
                 self._bring_inputs()
         except NoAnswer:
@@ -116,6 +132,10 @@ class Uploader:
                 above,
                 lambda tar: tar.addfile(self._with_owner(entry(name, 0o755, tarfile.DIRTYPE))),
             )
+
+    def _remove_old_data(self) -> None:
+        if self._start.boot.is_job and self._life.has_inputs and not self._has:
+            self._waiting_for(lambda _: remove_old_data(self._disk, self._start))
 
     def _bring_code(self) -> None:
         name = code.fingerprint_in(self._snapshot)
@@ -150,6 +170,36 @@ class Uploader:
             self._title, self._done = "inputs", Progress()
             tree = partial(self._waiting_for, lambda stop: code.inputs_tree(self._life, stop=stop))
             code.until_steady(lambda: self._put("inputs", "all", tree()))
+        elif self._guard:
+            code.until_steady(partial(self._restore, self._guard))
+
+    def _restore(self, guard: Guard) -> None:
+        """Upload those guarded files again that an earlier try has changed or removed."""
+        note = self._has["inputs"]
+        lines = {path: line for path, line in note.get("guarded", {}).items() if guard.guards(path)}
+        states = self._states([*lines])
+        missing = {path for path in lines if states[path] == "m"}
+        files = {path: line for path, line in lines.items() if line and states[path] == "p"}
+        changed = files.keys() - self._untouched(files)
+        spoiled, by_setup = guard.blame(changed | missing, note.get("by_setup"))
+        if by_setup != note.get("by_setup"):
+            note["by_setup"] = by_setup
+            self._disk.keep({NOTE: json.dumps(self._has).encode()})
+        if spoiled:
+            self._title = "inputs"
+            tree = self._waiting_for(partial(restoring_tree, self._life, spoiled))
+            sent = {path for upload in self._has.values() for path in upload["paths"]}
+            conversions = self._states([*guard.conversions(spoiled & missing, sent)])
+            self._take_back({path for path, state in conversions.items() if state == "p"})
+            self._send(tree, {item.path for item in tree.entries})
+
+    def _states(self, paths: list[str]) -> dict[str, str]:
+        """Return the letter that `_LOOK` prints for each path."""
+        script = "\n".join([_LOOK, *(f"cr_look {quote(f'./{path}')}" for path in paths)])
+        printed = self._waiting_for(lambda _: self._disk.run(script)) if paths else b""
+        if printed is None:
+            raise NoAnswer("its shell has ended")
+        return dict(zip(paths, printed.decode(), strict=True))
 
     def _refuse_mounted(self) -> None:
         """Raise ProviderError if an input overlaps with a mount.
@@ -182,28 +232,40 @@ class Uploader:
             if item.size and item.path not in linked and item.mtime_ns < old_ns
         )
         files = {name_of([item])[:16]: item for item in plain}
-        same = self._untouched([files[key] for key in previous.get("files", ()) if key in files])
+        known = (files[key] for key in previous.get("files", ()) if key in files)
+        same = self._untouched({file.path: _line_of(file) for file in known})
         earlier = set(previous.get("paths", ()))
         self._note(kind, "", paths | earlier, (key for key in files if files[key].path in same))
         self._take_back(earlier - paths)
-        lacking = {item.path for item in entries} - same
+        self._send(tree, {item.path for item in entries} - same)
+        guarded = self._guarded(entries) if kind == "inputs" else {}
+        self._note(kind, name, paths, files, guarded)
+
+    def _guarded(self, entries: list[Entry]) -> dict[str, str]:
+        """Return the line of `stat` for each guarded file, and "" for such folders and links."""
+        guarded = [item for item in entries if self._guard and self._guard.guards(item.path)]
+        files = [item for item in guarded if stat.S_ISREG(item.mode)]
+        second, fraction = divmod(time.time(), 1)
+        if any(file.mtime_ns // 10**9 == second for file in files):
+            time.sleep(1 - fraction)  # A change within this second would not show in the line.
+        return {item.path: "" for item in guarded} | {file.path: _line_of(file) for file in files}
+
+    def _send(self, tree: Tree, lacking: set[str]) -> None:
+        entries = [item for item in tree.entries if item.path in lacking]
         self._done = Progress()
-        self._done.begin(
-            entries, {n: 0 for n, item in enumerate(entries) if item.size and item.path in lacking}
-        )
+        self._done.begin(entries, {n: 0 for n, item in enumerate(entries) if item.size})
         self._disk.put(
             self._disk.folder,
             lambda tar: code.add_to_tar(tar, tree, lacking, self._owner, progress=self._done),
             self._go_on,
         )
-        self._note(kind, name, paths, files)
 
-    def _untouched(self, files: Sequence[Entry]) -> set[str]:
+    def _untouched(self, files: Mapping[str, str]) -> set[str]:
         """Return the paths of the files that have not changed in the container since their upload.
-        The set is empty if the image lacks `stat`.
+        `files` has the line of each.  The set is empty if the image lacks `stat`.
         """
-        lines = {_line_of(file): file.path for file in files}
-        words = [quote(f"./{file.path}") for file in files]
+        lines = {line: path for path, line in files.items()}
+        words = [quote(f"./{path}") for path in files]
         printed = list[str]()
         for start in range(0, len(words), PATHS_AT_ONCE):
             self._go_on()
@@ -228,8 +290,17 @@ class Uploader:
                 cause = "the image has no `rm`, so files that were deleted from `copy` would stay"
                 raise ProviderError(cause, advice="use an image that has it")
 
-    def _note(self, kind: str, name: str, paths: Iterable[str], files: Iterable[str]) -> None:
+    def _note(
+        self,
+        kind: str,
+        name: str,
+        paths: Iterable[str],
+        files: Iterable[str],
+        guarded: Mapping[str, str] = {},
+    ) -> None:
         self._has[kind] = {"name": name, "paths": sorted(paths), "files": [*files]}
+        if guarded:
+            self._has[kind]["guarded"] = guarded
         self._disk.keep({NOTE: json.dumps(self._has).encode()})
 
     def _with_owner(self, member: tarfile.TarInfo) -> tarfile.TarInfo:
@@ -272,7 +343,7 @@ def uploaded(disk: Disk) -> Json:
 
     The keys are "code" and "inputs".  Each value is a dict in which `name` is the version of the
     last complete upload, `paths` lists what was uploaded, and `files` has a hash of each file's
-    metadata.
+    metadata.  The inputs may also have `guarded` and `by_setup`, for `Uploader._restore`.
     """
     if note := disk.note(NOTE):
         with suppress(ValueError, TypeError):

@@ -482,7 +482,7 @@ _WORK = {
         ("claim", "list", "prepare_start", "store_start"),
         "the nodes' folder (state_dir) cannot be used",
     ),
-    **dict.fromkeys(("upload", "hold_cache"), "the folder cannot be copied"),
+    **dict.fromkeys(("upload", "hold_cache", "prepare_restore"), "the folder cannot be copied"),
     **dict.fromkeys(
         ("start", "attach", "use_workdir", "check_workdir"), "the command cannot be started"
     ),

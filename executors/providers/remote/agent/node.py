@@ -24,6 +24,7 @@ from cluster_reconciler.executors.node.directories import KEPT
 from cluster_reconciler.executors.node.loop import FOREVER
 from cluster_reconciler.executors.node.protocol import VERSION, Hello, Spec, State
 from cluster_reconciler.executors.node.reasons import ANOTHER_BOOT, keeper_gone
+from cluster_reconciler.executors.node.spoiled import RESTORED, deflated, inflated
 from cluster_reconciler.executors.node.task_directories import TASK_PREFIX, machine_of
 from cluster_reconciler.executors.node.trees.delivery import CODE, INPUTS
 from cluster_reconciler.executors.outages import Silence
@@ -42,6 +43,7 @@ from cluster_reconciler.executors.providers.common.reporter import (
     end_in,
     life_end,
 )
+from cluster_reconciler.executors.providers.common.restoring import guard_of, restoring_tree
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.gpus.queue import GpusLost
 from cluster_reconciler.executors.providers.remote.agent.gpus import NodeGpus
@@ -917,6 +919,11 @@ class Node:
             tree = self._withheld.without_in_inputs(inputs_tree(of, stop=stop), of.named_inputs)
             return Cargo(INPUTS, INPUTS, "all", tree)
 
+        def restored(of: LifeSpec, paths: list[str], _: bool, stop: threading.Event) -> Cargo:
+            tree = restoring_tree(of, paths, stop)
+            tree = self._withheld.without_in_inputs(tree, of.named_inputs)
+            return Cargo(RESTORED, INPUTS, "all", tree)
+
         uploader = Uploader(self.link, self.name, self._tags, show, self._links.shared_code)
         is_copied_anew = session.copy and not (life and answer["code"])
         needs_code = (fingerprint_in(saved) != self.code) if saved else is_copied_anew
@@ -926,6 +933,15 @@ class Node:
         if life is not None and life.has_inputs and not answer["inputs"]:
             self.waits(Wait("the packing of its inputs"))
             await uploader.bring(partial(inputs, life))
+        elif life is not None and not is_queued and (spoiled := await self._spoiled(session)):
+            await uploader.bring(partial(restored, life, spoiled))
+
+    async def _spoiled(self, session: Session) -> list[str]:
+        """Return the paths of the sent files that an earlier try has changed or removed."""
+        if (guard := guard_of(session.asked)) is None:
+            return []
+        answer = await self.link.ask("prepare_restore", name=self.name, guard=deflated(vars(guard)))
+        return list(inflated(answer["paths"]))
 
     def _hello(self, session: Session) -> Hello:
         """Build the first message to send to the process that supervises the node's command.
