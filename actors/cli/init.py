@@ -54,6 +54,9 @@ workdir = "."                # runs in this folder, so its results stay here
 # copy = "."
 # outputs = ["model.pt"]     # fetched to outputs/worker-0/
 
+# require_outputs = true     # a job that exits with 0 but lacks its outputs has failed
+# max_failures = 3           # once so many tasks of a sweep have failed, the rest are skipped
+
 # requirements = "requirements.txt"   # a Python environment, built once on each host
 # inputs = {{ data = "data" }}   # what it reads: after an edit there, `up --stale` runs it again
 # time_limit = "12h"         # of one try

@@ -140,8 +140,10 @@ def count_incomplete(nodes: Sequence[NodeView], groups: Iterable[GroupView]) -> 
     """Count the succeeded jobs that lack outputs.  In a gang, any member may write an output."""
     lacking = Counter(node.group for node in nodes if _lacks_outputs(node))
     for gang in (group.group for group in groups if group.together and group.group in lacking):
-        missing = [set(node.missing_outputs) for node in nodes if node.group == gang]
-        if not set.intersection(*missing):
+        members = [node for node in nodes if node.group == gang]
+        missing = set.intersection(*(set(node.missing_outputs) for node in members))
+        has_files = any(node.outputs for node in members)
+        if not missing or (has_files and all(map(has_wildcard, missing))):
             del lacking[gang]
     return lacking.total()
 

@@ -392,6 +392,20 @@ cat > m <<END\n{{"epoch": 1, "runtime": $seed, "eval_loss": $lr.$seed{many}}}\nE
     expect(page.get_by_role("button", name="lr", exact=True)).to_be_in_viewport()
 
 
+def test_the_dashboard_says_that_succeeded_jobs_lack_outputs(page, address):
+    def incomplete(route):
+        status = route.fetch().json()
+        status["nodes"] = [node for node in status["nodes"] if node["state"] == "succeeded"]
+        status["run"] |= {"incomplete": 1}
+        route.fulfill(json=status)
+
+    page.route(re.compile(r"/api/runs/[^/]+$"), incomplete)
+    visit(page, address, "sweep")
+
+    expect(page.locator(".verdict")).to_contain_text("Outputs missing")
+    page.unroute_all(behavior="ignoreErrors")
+
+
 def test_the_dashboard_shows_how_long_an_idle_machine_is_kept_for_reuse(page, address):
     def warm(route):
         status = route.fetch().json()
