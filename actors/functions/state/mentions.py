@@ -155,6 +155,8 @@ def _mentions(tree: ast.AST, statement: int) -> Iterator[Mention]:
         yield mention if isinstance(node, ast.Call) else _with_receiver(mention, node, parents)
         if isinstance(parent, ast.AugAssign):
             yield replace(mention, use=Use.READ)
+            if node is parent.target and isinstance(parent.op, ast.BitOr):
+                yield replace(mention, path=(*path, "update"), use=Use.CHANGE)
 
 
 def _is_part_of_addition(called: tuple[str, ...], target: tuple[str, ...]) -> bool:
@@ -164,7 +166,13 @@ def _is_part_of_addition(called: tuple[str, ...], target: tuple[str, ...]) -> bo
 def _with_receiver(mention: Mention, node: ast.AST, parents: dict[ast.AST, ast.AST]) -> Mention:
     """Note in a mention which other name gets its object."""
     match parents.get(node):
-        case ast.Assign([target], value) if value is node:
+        case ast.BoolOp() | ast.IfExp() as choice:
+            return _with_receiver(mention, choice, parents)
+        case ast.Tuple(values, ast.Load()) as pack if isinstance(node, ast.expr):
+            match parents.get(pack):
+                case ast.Assign([ast.Tuple(targets)]) if len(targets) == len(values):
+                    return replace(mention, alias=_split(targets[values.index(node)])[0])
+        case ast.Assign([target], value) | ast.AnnAssign(target, _, value) if value is node:
             return replace(mention, alias=_split(target)[0])
         case ast.Call(function, arguments) if isinstance(node, ast.expr) and node in arguments:
             return replace(mention, argument_of=(_split(function)[0][-1], arguments.index(node)))
@@ -189,7 +197,9 @@ def _split(node: ast.AST) -> tuple[tuple[str, ...], list[ast.AST]]:
             case ast.Call(ast.Name("setattr" | "vars"), [owner, *others]):
                 steps.append(COMPUTED)
                 inner += others
-            case ast.Call(ast.Attribute(_, "update"), [owner, key, value]):  # That of OmegaConf.
+            case ast.Call(ast.Attribute(library, "update"), [owner, key, value]) if (
+                _split(library)[0][-1] == "OmegaConf"
+            ):
                 steps.append("update")
                 inner += key, value
             case ast.Call(owner, arguments, keywords):

@@ -282,11 +282,12 @@ def value_at(place: Place) -> object:
         if type(value) is FunctionType:
             value = getattr(value, name, NotImplemented)
         else:
-            value = _attributes_of(value).get(name, NotImplemented)
+            value = attributes_of(value).get(name, NotImplemented)
     return value
 
 
-def _attributes_of(value: object) -> Mapping[str, Any]:
+def attributes_of(value: object) -> Mapping[str, Any]:
+    """Return an object's own attributes without running its code."""
     try:
         attributes: Mapping[str, Any] = object.__getattribute__(value, "__dict__")
     except Exception:  # noqa: BLE001 - a proxy may raise anything
@@ -303,7 +304,7 @@ def _is_defined_at(place: Place, value: Any) -> bool:
     if issubclass(type(value), type | FunctionType | staticmethod | classmethod):
         home, name = value.__module__, getattr(value, "__qualname__", None)
     else:
-        home, name = map(_attributes_of(value).get, ("__module__", "__qualname__"))
+        home, name = map(attributes_of(value).get, ("__module__", "__qualname__"))
     return (home, name) == (place[0], ".".join(place[1:]))
 
 

@@ -34,14 +34,16 @@ def shared_objects(
     """
     shared = SharedObjects()
     copies = {id(access.value) for access in usage.accesses if access.is_to_copy}
+    # A frozen configuration may hold a dict.
+    holders = {f[:end] for f in parts if is_mutable(parts[f]) for end in range(len(f) + 1)}
     for field, value in parts.items():
-        if id(value) not in copies or not is_mutable(value) or is_generator(value):
+        if id(value) not in copies or field not in holders or is_generator(value):
             continue
         if is_within(state.aliases.get(field, field), state.values):
             continue  # The state has the same copy as the call.
         inner = {each: part for each, part in parts.items() if is_within(each, [field])}
         outer = [part for each, part in parts.items() if is_within(field, [each])]
-        related = {id(part) for part in (*inner.values(), *outer) if is_mutable(part)}
+        related = {id(part) for part in (*inner.values(), *outer) if is_mutable(part)} | {id(value)}
         accesses = [each for each in usage.accesses if id(each.value) in related]
         of_modules = [each for each in accesses if not each.is_to_copy]
         is_used_by_modules = of_modules or field[1][1:] in unfollowed

@@ -9,7 +9,7 @@ import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Container, Iterator, Mapping, Sequence
 from functools import partial
-from types import FunctionType, ModuleType
+from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
 from msgspec import Struct
@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.functions.keys import names_in
 from cluster_reconciler.actors.functions.state.fingerprints import is_mutable
 from cluster_reconciler.actors.functions.state.mentions import COMPUTED, Mention, Use, mentions_in
-from cluster_reconciler.actors.functions.state.reach import Place, Reach, value_at
+from cluster_reconciler.actors.functions.state.reach import Place, Reach, attributes_of, value_at
 
 _CONTAINERS = list, dict, set, deque, defaultdict, OrderedDict, Counter
 _IMPLICIT_METHODS = "__call__", "__enter__", "__exit__"
@@ -59,11 +59,11 @@ class Usage:
         """Read the functions of a call, of which those with the ids `whole` are sent with code."""
         self._reach = reach
         self._by_function = {f: [*_accesses(f, id(f) in whole)] for f in reach.functions}
-        self.by_name: dict[str, list[FunctionType]] = {}
+        self._by_name: dict[str, list[FunctionType]] = {}
         """The functions by the names that call them.  A class's name stands for its `__init__`."""
         for function in reach.functions:
             name = function.__code__.co_qualname.removesuffix(".__init__").rpartition(".")[2]
-            self.by_name.setdefault(name, []).append(function)
+            self._by_name.setdefault(name, []).append(function)
         self.accesses = [access for each in self._by_function.values() for access in each]
         self.accesses += _arguments(*call)
         self.accesses = self._with_indirect(self.accesses)
@@ -97,12 +97,12 @@ class Usage:
             yield (access.function, mention.alias), access.steps
         elif mention.argument_of:
             name, position = mention.argument_of
-            for function in self.by_name.get(name, ()):
+            for function in self._by_name.get(name, ()):
                 yield (function, (_parameter(function, position),)), access.steps
         if access.steps:
-            called = self.by_name.get(access.steps[-1], [])
+            called = self._by_name.get(access.steps[-1], [])
         else:
-            called = [m for name in _IMPLICIT_METHODS for m in self.by_name.get(name, ())]
+            called = [m for name in _IMPLICIT_METHODS for m in self._by_name.get(name, ())]
             called = [m for m in called if _owner(m)[-1:] == [type(access.value).__name__]]
         for method in called:
             if _owner(method) and method.__code__.co_argcount:
@@ -152,7 +152,7 @@ class Usage:
                     guarded += (each for each in accesses if each.mention.statement in statements)
                 else:
                     guarded += accesses
-        uncalled = dict(self.by_name)
+        uncalled = dict(self._by_name)
         for access in guarded:  # The list grows meanwhile.
             for function in uncalled.pop(access.mention.path[-1], ()):
                 guarded += self._by_function[function]
@@ -162,7 +162,7 @@ class Usage:
         """Return whether an access writes, or has a library act on the object for an effect."""
         mention = access.mention
         if mention.use is Use.COMMAND:  # As in `cfg.merge_from_list(options)`.
-            return len(access.steps) == 1 and access.steps[0] not in self.by_name
+            return len(access.steps) == 1 and access.steps[0] not in self._by_name
         return access.writes
 
 
@@ -192,6 +192,13 @@ def _arguments(
         for position, value in given:
             mention = Mention((COMPUTED,), argument_of=(function.__name__, position))
             yield Access(function, mention, (), value, (), is_to_copy=True)
+    elif isinstance(function, MethodType) and isinstance(function.__func__, FunctionType):
+        yield from _arguments(function.__func__, args, kwargs)
+        for name, value in attributes_of(function.__self__).items():
+            mention = Mention((COMPUTED,), alias=("self", name))
+            yield Access(function.__func__, mention, (), value, (), is_to_copy=True)
+    elif isinstance(method := type(function).__call__, FunctionType):
+        yield from _arguments(MethodType(method, function), args, kwargs)
 
 
 def _bound_values(function: FunctionType) -> dict[str, object]:

@@ -505,7 +505,7 @@ def f(): return ROWS[0]["tags"][0]()
 @pytest.mark.parametrize(
     "function",
     [
-        "def f():\n c = cfg\n c.n = 5",
+        "def f(c=None):\n c, n = c or cfg, 5\n c.n = n",
         "def f(c=cfg):\n setattr(c, 'n', 5)",
         "def f():\n conf.tune(5, c=cfg)",
         "def f():\n cfg.use(5)",
@@ -556,5 +556,19 @@ def test_a_boolean_that_the_function_would_never_choose_is_a_setting(script):
 def test_a_function_without_source_also_shares_the_object_that_it_writes(script):
     script.begin("C = {'n': 1}\ndef g(): return C['n']")
     exec("from conf import C\ndef f():\n C['n'] = 5\n return conf.g()", script.scope)
+
+    assert script.value_of(script.call()) == 5
+
+
+def test_a_callable_object_shares_the_configuration_that_it_holds(script):
+    script.begin("C = {'n': 1}\ndef g(): return C['n']")
+    script.run("""
+class Objective:
+    def __call__(self):
+        self.config |= {"n": 5}
+        return conf.g()
+f = Objective()
+f.config = conf.C
+""")
 
     assert script.value_of(script.call()) == 5
