@@ -6,6 +6,7 @@ import stat
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import permutations
+from unicodedata import normalize
 
 from msgspec import Struct
 
@@ -94,6 +95,8 @@ def _unreadable(document: Document, group: GroupTable, files: RowFiles) -> Itera
 def _why_unreadable(document: Document, cell: str, source: str) -> tuple[str, str] | None:
     try:
         mode = os.stat(source).st_mode
+    except UnicodeError:
+        return "has letters that this locale lacks", "set LC_ALL=C.UTF-8"
     except PermissionError:
         return "cannot be reached", "check the permissions of its folders"
     except OSError:
@@ -115,6 +118,8 @@ def _why_missing(document: Document, cell: str, source: str) -> tuple[str, str]:
         return "is a URL", "download it in the command, and take its variable out of row_files"
     if os.path.islink(source):
         return "is a link that leads nowhere", "fetch its target first"
+    if os.path.exists(normalize("NFC", source)) or os.path.exists(normalize("NFD", source)):
+        return "encodes its accents unlike the file's name", "copy the name from the output of ls"
     if has_wildcard(cell):
         return "does not exist", "wildcards are not expanded here, so name one file or folder"
     return "does not exist", f"correct it, or leave it empty for no file; {begins}"

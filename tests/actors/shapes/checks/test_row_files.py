@@ -101,6 +101,13 @@ def test_keys_that_do_not_fit_row_files_are_refused(project, keys, cause):
         load_shape(write(project, keys))
 
 
+def test_a_name_that_differs_only_in_the_encoding_of_an_accent_gets_that_cause(project):
+    (project / "data/\u00fc").touch()
+
+    with pytest.raises(ShapeFileError, match="encodes its accents"):
+        load_shape(write(project, cell="data/u\u0308"))
+
+
 def test_the_copy_leaves_out_just_what_the_rows_name(project):
     shape = load_shape(write(project, f"{SHEET}\ncopy = 'data'", f"{project}/data/c")).shape
 
