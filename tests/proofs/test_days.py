@@ -6,11 +6,18 @@ from pathlib import Path
 
 import pytest
 
+from tests.proofs.days.failures import HELD_BACK, NOT_FAILED, OVERRUN, SPOILED
 from tests.proofs.days.oracle import HIDDEN, LOST, NOT_FRESH, REPEATED
 from tests.proofs.days.planted import FAULTS, planted
+from tests.proofs.days.project import KEYS
 from tests.proofs.days.sources import DISAGREE
 
 pytestmark = pytest.mark.process
+
+BAD_DAY = (
+    "edit_limit 2; regrid a b c; start '' up; work prepare 0; work a overwrite; work a empty;"
+    "work b 1; start --resume up; finish; edit_sample c; regrid a b c d; start --stale up; finish"
+)
 
 
 def days(*words):
@@ -35,6 +42,23 @@ def test_a_foreground_run_of_a_killed_background_run_gets_advice_that_works():
     said = days(0, "--habit", "run", "--do", "start '' 'run -d'; kill; start '' run; finish")
 
     assert said.endswith("failed: none\n"), said
+
+
+def test_a_sheet_whose_tasks_spoil_their_files_and_fail_ends_with_fresh_results():
+    said = days(0, "--do", BAD_DAY, "--keys", *KEYS)
+
+    assert said.endswith("failed: none\n"), said
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize(
+    ("fault", "law"),
+    [("spoiled", SPOILED), ("empty", NOT_FAILED), ("no-limit", OVERRUN), ("low-limit", HELD_BACK)],
+)
+def test_a_planted_fault_breaks_its_law_of_failures(fault, law):
+    said = days(0, "--do", BAD_DAY, "--plant", fault, "--keys", *KEYS)
+
+    assert f"FAILED: {law}" in said, said
 
 
 @pytest.mark.parametrize("fault", FAULTS)

@@ -11,14 +11,24 @@ import tempfile
 import traceback
 from functools import partial
 from pathlib import Path
+from random import Random
 
 from msgspec.structs import replace
 
 from tests.proofs.command_line import parser_of
 from tests.proofs.days import computer
 from tests.proofs.days.planted import FAULTS, planted
+from tests.proofs.days.project import GROUPS, KEYS
 from tests.proofs.days.user import STEPS, User
 from tests.proofs.days.ways import HABITS, habit_of
+
+
+def keys_of(seed, habit):
+    """Choose the optional keys of the grid.  Every third seed has none."""
+    if seed % 3 == 0 or habit.groups != GROUPS:
+        return []
+    random = Random(f"keys {seed}")
+    return [key for key in KEYS if random.random() < 0.75]
 
 
 def passes(seed, options):
@@ -30,7 +40,8 @@ def passes(seed, options):
     computer.adopt_orphans()
     try:
         lacks = HABITS[habit].lacks.union(options.without)
-        user = User(seed, replace(HABITS[habit], lacks=lacks), root, report)
+        keys = keys_of(seed, HABITS[habit]) if options.keys is None else options.keys
+        user = User(seed, replace(HABITS[habit], lacks=lacks), keys, root, report)
         if options.do:
             user.follow(options.do)
         else:
@@ -91,6 +102,7 @@ def main():
     parser.add_argument("--steps", type=int, default=16, help="random steps for each seed")
     parser.add_argument("--jobs", type=int, default=1, help="how many seeds to run at a time")
     parser.add_argument("--habit", choices=HABITS, help="start in these ways, whatever the seed")
+    parser.add_argument("--keys", nargs="*", choices=KEYS, help="give the grid just these keys")
     steps = sorted({step for weights in STEPS.values() for step in weights})
     parser.add_argument(
         "--without", action="append", default=[], choices=steps, help="never take this step"

@@ -41,7 +41,7 @@ class Oracle:
         A later step may start with what is left, but its result is then never current.
         """
         self.disturbed = set()
-        """The starts whose data was edited under them, so that nobody can tell what they read."""
+        """The starts that have met two versions of a file, so nobody can tell which they used."""
         self.joined_late = {}
         """The steps that were added to `after` while a task ran, until its machine is gone.
 
@@ -166,6 +166,8 @@ class Oracle:
         tidied = {task for task, success in self.latest.items() if success.mark in self.tidied}
         steps = {*self._before(start.task)} - tidied - self.joined_late.get(start.task, set())
         assert len(start.read.got) >= len(steps), f"{LOST}: {start} lacks outputs of {steps}"
+        if start.partial not in {None, start.read}:  # It may have built on outdated outputs.
+            self.disturbed.add(start)
         self._queued.discard(start.task)
         if start.task in ROWS:
             self.asked |= self._project.after_the_grid()

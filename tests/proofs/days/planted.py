@@ -16,7 +16,7 @@ def _only_labelled(identify, *arguments):
     return [held for held in identify(*arguments) if held.labelled_as]
 
 
-def _no_steps(*_):
+def _nothing(*_):
     return ()
 
 
@@ -34,12 +34,24 @@ def _no_findings(_add, status, _judged):
     return status
 
 
+def _none(*_):
+    return None
+
+
+def _one(*_):
+    return 1
+
+
 FAULTS = {
     "copies": ("actors.records.reader.Records._identify", _only_labelled),
-    "steps": ("messages.freshness._Present._changed_steps", _no_steps),
+    "steps": ("messages.freshness._Present._changed_steps", _nothing),
     "overwrite": ("executors.providers.common.outputs.move_to_earlier", _delete),
     "commands": ("messages.freshness.is_due", _keep_old_commands),
     "dashboard": ("actors.web.runs._with_findings", _no_findings),
+    "spoiled": ("executors.providers.process.working_folder.guard_of", _none),
+    "empty": ("messages.lifecycle.Lifecycle.lacking", _nothing),
+    "no-limit": ("decider.lives.groups.max_failures_of", _none),
+    "low-limit": ("decider.lives.groups.max_failures_of", _one),
 }
 """The function that each fault replaces, and the replacement, which gets the original first."""
 

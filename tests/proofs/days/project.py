@@ -11,14 +11,31 @@ GROUPS = ("prepare", "trial", "best")
 ROWS = "abcd"
 AFTER = {"trial": [["prepare"], []], "best": [["trial"], ["prepare", "trial"], ["prepare"], []]}
 """The values that the user gives to `after`."""
+KEYS = ("row_files", "retries", "require_outputs", "max_failures")
+"""The keys that only some grids have."""
+SAMPLES = {"a": "samples/a", "b": "samples/b", "c": "samples/cd", "d": "samples/cd"}
+"""The file of each row, with `row_files`."""
+
+SUCCESS = "0"
+FAILURE = "1"
+EMPTY = "empty"
+"""Makes a job exit with 0, but without its `result`."""
+SPOILS = ("overwrite", "rename")
+"""Make a job do this to its own file, and then exit with a code that is tried again."""
 
 SCRIPT = """set -e
-task=$1 number=1 got= used= continued=
+task=$1 number=1 got= used= continued= own= left=
 while [ -e "$WITNESS/$task$number" ]; do number=$((number + 1)); done
 mkfifo "$WITNESS/$task$number"
 exec 3<>"$WITNESS/$task$number"
 read data < data
 made=code{code}-command$2-data$data-env$SETTING
+if [ "$sample" ]; then
+    for file in samples/*; do
+        [ ! -e "$file" ] || {{ read line < "$file"; own="$own$file=$line"; }}
+    done
+    made=$made-$own
+fi
 mark=$task$number:$made
 [ $task != {repeatable} ] || mark=$task:$made
 for folder in outputs/*; do
@@ -31,10 +48,16 @@ if [ "$3" ]; then
     value="$learned $value"
     echo "$continued $made$got,$value" > saved
 fi
-echo "$task,$task$number,$mark,$made$got,$continued" >> "$WITNESS/starts"
+[ -e result ] || [ ! -e value ] || read left < value
+echo "$task,$task$number,$mark,$made$got,$continued,$own,$left" >> "$WITNESS/starts"
 read status <&3
-[ $status = 0 ] || exit $status
-echo $mark > result
+case $status in
+    0) echo $mark > result ;;
+    empty) value=$made$got ;;
+    overwrite) [ -z "$sample" ] || echo 0 > $sample; exit 75 ;;
+    rename) [ -z "$sample" ] || mv $sample unpacked; exit 75 ;;
+    *) exit $status ;;
+esac
 echo $value > value
 echo '{{"mark": "'$mark'"}}' > summary.json
 """
@@ -72,6 +95,10 @@ class Start(Struct, frozen=True):
     read: Reading
     continued: frozenset[Reading]
     """What the tries have read whose checkpoint it found."""
+    own: str
+    """The names and contents of the files of `row_files` that it found."""
+    partial: Reading | None
+    """What the failed try has read whose partial outputs it found."""
 
 
 def task_of(node, values):
@@ -94,9 +121,10 @@ class Witness:
     def starts(self):
         starts = []
         for line in (self.folder / "starts").read_text().split("\n")[:-1]:
-            task, gate, mark, read, continued = line.split(",")
+            task, gate, mark, read, continued, own, left = line.split(",")
             tries = frozenset(map(Reading.parse, continued.split()))
-            starts.append(Start(task, gate, mark, Reading.parse(read), tries))
+            partial = Reading.parse(left) if left else None
+            starts.append(Start(task, gate, mark, Reading.parse(read), tries, own, partial))
         return starts
 
     def waiting(self):
@@ -119,7 +147,7 @@ class Witness:
 class Project:
     """Describes the files of a project with these groups, and knows their versions."""
 
-    def __init__(self, random, root, groups, *, has_file):
+    def __init__(self, random, root, groups, keys, *, has_file):
         self._root = root
         self.groups = groups
         self.has_file = has_file
@@ -138,9 +166,20 @@ class Project:
         self.versions = {
             (part, group): 1 for part in ("code", "command", "data", "env") for group in groups
         }
+        self.keys = keys
+        """Those of `KEYS` that this user knows."""
+        self.samples = {file: [1] for file in SAMPLES.values() if "row_files" in keys}
+        """The versions that each file of a row has had."""
+        self.requires_outputs = "require_outputs" in keys
+        self.max_failures = None
+        if "max_failures" in keys:  # It matters only while tasks are queued.
+            self.max_failures = random.choice([1, 1, 2])
+            self.parallel = random.choice([1, 1, 2])
+            self.rows = random.sample(ROWS, 4)
 
     def __str__(self):
         traits = ["checkpoints"] * self.has_checkpoints + ["a random split"] * self.has_random_split
+        traits += [f"{key} = {value}" for key, value in self._optional_keys().items()]
         return f"rows {self.rows}, parallel {self.parallel}, after {self.after}, with {traits}"
 
     def new_folder(self):
@@ -165,7 +204,22 @@ class Project:
     def version_of(self, task):
         """Return what the task would read if it started now."""
         own = (key for key in self.versions if key[1] == group_of(task))
-        return "-".join(f"{key[0]}{self.versions[key]}" for key in own)
+        parts = [f"{key[0]}{self.versions[key]}" for key in own]
+        if file := self.own_file(task):
+            parts.append(f"{file}={self.samples[file][-1]}")
+        return "-".join(parts)
+
+    def own_file(self, task):
+        return SAMPLES.get(task) if self.samples else None
+
+    def ends_of(self, task):
+        """Return the ways in which a try can end.  Those that are listed twice are more likely."""
+        ends = [SUCCESS, SUCCESS, FAILURE]
+        if task in ROWS and self.requires_outputs:
+            ends += [EMPTY, EMPTY]
+        if task in ROWS and "retries" in self.keys:
+            ends += SPOILS
+        return ends
 
     def fresh_value(self, task, left_out):
         """Return the words that a run from scratch writes to the task's file `value`."""
@@ -195,13 +249,32 @@ class Project:
         if group == "trial":
             keys["matrix"] = {"row": self.rows}
             keys["parallel"] = self.parallel
+            keys |= self._optional_keys()
+        if group == "trial" and self.samples:
+            rows = [{"row": row, "sample": SAMPLES[row]} for row in self.rows]
+            keys["matrix"] = "rows.csv" if self.has_file else rows
         if group == "trial" and self.has_checkpoints:
             keys["checkpoints"] = ["saved"]
         return keys
 
+    def _optional_keys(self):
+        keys = {}
+        if self.samples:
+            keys["row_files"] = ["sample"]
+        if "retries" in self.keys:
+            keys |= {"restart": "on-failure", "retries": 100, "final_exit_codes": [int(FAILURE)]}
+        if self.requires_outputs:
+            keys["require_outputs"] = True
+        if self.max_failures:
+            keys["max_failures"] = self.max_failures
+        return keys
+
     def files(self):
         """Return the text of each file by its path."""
-        files = {}
+        files = {file: f"{versions[-1]}\n" for file, versions in self.samples.items()}
+        if self.samples:
+            lines = (f"{row},{SAMPLES[row]}\n" for row in self.rows)
+            files["rows.csv"] = "row,sample\n" + "".join(lines)
         repeatable = "nothing" if self.has_random_split else "prepare"
         for group in self.groups:
             code = self.versions["code", group]

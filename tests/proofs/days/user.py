@@ -12,9 +12,19 @@ from tests.kits.control.jobs import noted_exits
 from tests.kits.waiting import until
 from tests.proofs.days import sources
 from tests.proofs.days.computer import ask, command, switch_off
+from tests.proofs.days.failures import Failures
 from tests.proofs.days.oracle import Oracle, mark_in
 from tests.proofs.days.programs import STORE, Program
-from tests.proofs.days.project import AFTER, NAME, ROWS, Project, Witness, group_of, task_of
+from tests.proofs.days.project import (
+    AFTER,
+    NAME,
+    ROWS,
+    SUCCESS,
+    Project,
+    Witness,
+    group_of,
+    task_of,
+)
 from tests.proofs.days.ways import EXECUTOR, WAYS, Kept, Request
 
 STEPS = {
@@ -28,20 +38,28 @@ STEPS = {
 """The weight of each step in each phase of the run."""
 CANCELS = {"ended": {"cancel": 3, "undo": 2}, "up": {"cancel": 4, "undo": 2}}
 """The further steps of every fourth seed: 3, 7, 11 and so on."""
+OF_KEYS = {
+    "row_files": {phase: {"edit_sample": 3} for phase in STEPS},
+    "retries": {"up": {"work": 12}},
+    "require_outputs": {"ended": {"edit_required": 1}, "up": {"edit_required": 1, "work": 12}},
+    "max_failures": {"ended": {"edit_limit": 1}, "up": {"edit_limit": 1, "work": 12}},
+}
+"""The further steps and other weights of a user who knows each of these keys."""
 FLAGS = ("", "", "--resume", "--resume", "--resume", "--stale", "--stale", "--stale")
 
 
 class User:
     """Works on a new project in `root`, and tells `report` about each step."""
 
-    def __init__(self, seed, habit, root, report):
+    def __init__(self, seed, habit, keys, root, report):
         self._random = Random(seed)
         self._habit = habit
         self._root = root
         self._report = report
-        self._project = Project(self._random, root, habit.groups, has_file=habit.has_file)
+        self._project = Project(self._random, root, habit.groups, keys, has_file=habit.has_file)
         self._witness = Witness(root / "witness")
         self._oracle = Oracle(self._project)
+        self._failures = Failures(self._project)
         self._cancels = CANCELS if seed % 4 == 3 and "cancel" not in habit.lacks else {}
         self._phase = "ended"
         self._run = None
@@ -70,7 +88,7 @@ class User:
         """Take this many random steps, and then bring all results up to date."""
         self._report(str(self._project))
         self.start()
-        self._release(self._witness.waiting(), 0)
+        self._release(self._witness.waiting(), SUCCESS)
         for _ in range(steps):
             self._step()
         if self._phase == "killed":
@@ -95,6 +113,8 @@ class User:
 
     def _step(self):
         weights = STEPS[self._phase] | self._cancels.get(self._phase, {})
+        for key in self._project.keys:
+            weights |= OF_KEYS[key].get(self._phase, {})
         steps = [step for step in weights if self._can_take(step)]
         (step,) = self._random.choices(steps, [weights[step] for step in steps])
         self._take(step)
@@ -106,6 +126,7 @@ class User:
             self._is_making_fresh = False
             self._is_as_it_ended = False
         getattr(self, step)(*arguments)
+        self._failures.check_originals()
         self._oracle.check_disk()
 
     def _can_take(self, step):
@@ -135,7 +156,11 @@ class User:
         self._collect()
         if takes_over:
             self._oracle.taken_over(flag)
+            self._failures.applied()
+            if flag:
+                self._failures.forgive()
         else:
+            self._failures = Failures(self._project)
             self._oracle.joined_late.clear()
             self._oracle.started(flag)
         if way is EXECUTOR:
@@ -153,15 +178,15 @@ class User:
         """Return whether `--failed` is sure not to be refused."""
         return way.is_command and self._run is not None and not self._oracle.deleted
 
-    def work(self, task=None, code=None):
+    def work(self, task=None, end=None):
         """Let one job succeed or fail."""
         if waiting := [start for start in self._witness.waiting() if task in {None, start.task}]:
             start = self._random.choice(waiting)
-            self._release([start], int(code or self._random.choice([0, 0, 1])))
+            self._release([start], end or self._random.choice(self._project.ends_of(start.task)))
 
     def finish(self):
         while self._phase == "up":
-            self._release(self._witness.waiting(), 0)
+            self._release(self._witness.waiting(), SUCCESS)
 
     def edit(self, *part_and_group):
         """Change one source of one group.  With only three versions, some edits undo others."""
@@ -172,11 +197,42 @@ class User:
         versions[key] = self._random.choice([new for new in (1, 2, 3) if new != versions[key]])
         self._report(f"edit {group} to {part}{versions[key]}")
         if part == "data":
-            starts = *self._witness.waiting(), *self._uncollected
-            self._oracle.disturbed |= {start for start in starts if group_of(start.task) == group}
+            self._disturb(lambda task: group_of(task) == group)
         self._save()
         if part in {"command", "env"} or self._random.random() < 0.5:
             self._apply()
+
+    def edit_sample(self, row=None):
+        project = self._project
+        file = project.own_file(row or self._random.choice(project.rows))
+        versions = project.samples[file]
+        versions.append(self._random.choice([new for new in (1, 2, 3) if new != versions[-1]]))
+        self._report(f"edit {file} to {versions[-1]}")
+        self._disturb(lambda task: project.own_file(task) == file)
+        self._save()
+
+    def _disturb(self, reads_it):
+        starts = *self._witness.waiting(), *self._uncollected, *self._failures.to_retry.values()
+        self._oracle.disturbed |= {start for start in starts if reads_it(start.task)}
+
+    def edit_required(self):
+        self._project.requires_outputs = not self._project.requires_outputs
+        self._report(f"edit require_outputs to {self._project.requires_outputs}")
+        self._apply_without_restarts()
+
+    def edit_limit(self, limit=None):
+        project = self._project
+        others = [new for new in (None, 1, 2) if new != project.max_failures]
+        project.max_failures = int(limit) if limit else self._random.choice(others)
+        self._report(f"edit max_failures to {project.max_failures}")
+        self._apply_without_restarts()
+
+    def _apply_without_restarts(self):
+        running = {*self._witness.waiting()}
+        self._save()
+        self._apply()
+        stopped = running.difference(self._witness.waiting())
+        assert not stopped, f"the edit has stopped {stopped}"
 
     def regrid(self, *rows):
         self._project.rows = [*rows] or self._random.sample(ROWS, self._random.choice([1, 2, 3, 3]))
@@ -203,12 +259,14 @@ class User:
             task = task or self._random.choice(tasks)
             self._report(f"restart {task}")
             self._oracle.restart(task)
+            self._failures.forgive([task])
             self._run.restart(self._nodes[task]["node"])
             self._settle()
 
     def rerun_failed(self):
         if self._tasks_in("failed"):
             self._report("restart --failed")
+            self._failures.forgive()
             self._run.rerun_failed()
             self._settle()
 
@@ -220,6 +278,7 @@ class User:
             row = self._random.choice(rows)
             self._report(f"cancel row={row}")
             self._oracle.cancel(row)
+            self._failures.cancelled(row)
             if self._phase == "up":
                 self._run.cancel(row)
                 self._settle()
@@ -333,6 +392,7 @@ class User:
         if self._phase == "up":
             self._report("apply")
             self._oracle.applied()
+            self._failures.applied()
             self._run.apply(self._project)
             self._settle()
         else:
@@ -381,14 +441,16 @@ class User:
             readers.append(sources.results_file)
         return readers
 
-    def _release(self, starts, code):
+    def _release(self, starts, end):
         noted = noted_exits() if self._phase == "killed" else 0
         for start in starts:
-            self._report(f"{start.gate} exits with {code}")
-            self._witness.release(start, code)
-            self._oracle.joined_late.pop(start.task, None)
+            self._report(f"{start.gate} ends with {end}")
+            self._witness.release(start, end)
+            self._failures.exited(start, end, is_seen=self._phase == "up")
+            if start.task not in self._failures.to_retry:
+                self._oracle.joined_late.pop(start.task, None)
         until(lambda: set(starts).isdisjoint(self._witness.waiting()))
-        if code == 0:
+        if end == SUCCESS:
             self._uncollected += starts
         if self._phase == "up":
             self._collect()
@@ -412,17 +474,29 @@ class User:
             continued = "".join(f"; continues {old}" for old in start.continued)
             self._report(f"    {start.gate} starts: {start.read}{continued}")
             self._seen.add(start)
+            if self._failures.to_retry.get(start.task) in self._oracle.disturbed:
+                self._oracle.disturbed.add(start)
+            self._failures.check_start(start)
             self._oracle.check_start(start)
+        if self._project.keys:
+            self._check_failures()
         if process.code == 0:
             self._oracle.completed()
             if self._is_making_fresh:
                 self._oracle.check_fresh(ask("results")["rows"])
 
+    def _check_failures(self):
+        states = self._states()
+        if self._phase == "ended":
+            states = {task_of(row["node"], row): row["state"] for row in self._table()["rows"]}
+        held = {task for task in self._project.tasks() if self._is_held(task, states)}
+        self._failures.check_states(states, held)
+
     def _states(self):
         return {task: node["state"] for task, node in self._nodes.items()}
 
     def _is_at_rest(self):
-        """Return whether nothing happens until the next step.  No law relies on this status."""
+        """Return whether nothing happens until the next step."""
         if self._run.process.has_ended():
             return True
         if not (waiting := self._witness.waiting()):
@@ -435,6 +509,8 @@ class User:
         running = self._tasks_in("running")
         is_full = sum(task in ROWS for task in running) >= project.parallel
         for task, state in states.items():
+            if state == "skipped" and task in ROWS and self._failures.may_be_at_limit():
+                continue
             if state in {"queued", "skipped"}:
                 if not (self._is_held(task, states) or (is_full and task in ROWS)):
                     return False
