@@ -4,16 +4,16 @@ import glob
 import os
 from collections.abc import Iterable, Iterator
 
-from cluster_reconciler.executors.kinds.paths import HOME
 from cluster_reconciler.messages.lifecycle import has_wildcard, tidy_name
 from cluster_reconciler.messages.matrix import Row
-from cluster_reconciler.messages.row_files import RowFiles, value_on_node
+from cluster_reconciler.messages.row_files import HOMES, RowFiles, value_on_node
 
 
 def source_of(files: RowFiles, cell: str) -> str:
     """Return the absolute local path of what a cell names."""
-    if HOME.match(cell):
-        cell = os.path.expanduser(HOME.sub("~/", cell))
+    first, _, rest = cell.partition("/")
+    if first in HOMES:
+        cell = os.path.expanduser(f"~/{rest}")
     return os.path.normpath(cell if cell.startswith("/") else f"{files.folder}/{cell}")
 
 

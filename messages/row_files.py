@@ -9,7 +9,8 @@ from msgspec import Struct
 
 from cluster_reconciler.messages.matrix import Row
 
-_ROOTS = "", "~", "$HOME", "${HOME}"
+HOMES = "~", "$HOME", "${HOME}"
+_ROOTS = "", *HOMES
 
 
 class RowFiles(Struct, frozen=True, gc=False):
