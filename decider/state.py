@@ -292,6 +292,10 @@ class ClusterState(Struct, frozen=True, gc=False):
 
     Like `nodes`, this dict is changed in place, and only by the driver.
     """
+    awaits_saves: bool = True
+    """Whether a preempted job without tries fails only once its fetch has brought no new save.
+    This is False when replaying a trace of an older release.
+    """
 
     def copied(self) -> "ClusterState":
         """Return a copy of the state that the driver's later changes do not affect."""

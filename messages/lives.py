@@ -169,6 +169,8 @@ class LifeEnd(Struct, frozen=True, gc=False, omit_defaults=True):
     """Whether this stop before a wall time uses up no try only because the job has written outputs.
     It uses one after all if the next machine cannot get them.
     """
+    was_given_back: bool = False
+    """Whether the machine has ended by itself after the command, which is then no preemption."""
 
     @property
     def is_success(self) -> bool:

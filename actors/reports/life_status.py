@@ -316,6 +316,7 @@ _GANG_WAITS = {
     GangStep.WHOLE: (Condition.DONE, True, "finish"),
     GangStep.GATHER: (Condition.PREPARED, True, "get ready"),
     GangStep.STOP: (Condition.BUSY, False, "stop"),
+    GangStep.COLLECT: (Condition.MAY_BRING_SAVE, False, "be fetched"),
 }
 """The table for status messages that name the members for which a gang waits.
 

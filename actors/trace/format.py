@@ -107,6 +107,8 @@ class TraceHeader(Struct, frozen=True, tag="header"):
     """
     excuses_rentals: bool = False
     """Whether the rules of `decider/lives/rentals.py` applied, which version 0.4.0 lacked."""
+    awaits_saves: bool = False
+    """Whether a fetched save could excuse the preemption of a last try, unlike in version 0.6.0."""
 
 
 class OpaqueMessage(Struct, frozen=True, tag=True):

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator
 from datetime import datetime
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.carry_out import carry_out
 from cluster_reconciler.actors.driver.driver import Driver
@@ -122,6 +123,7 @@ class Replay:
         if header.host_judges:
             self._driver.let_host_judge()
         self._driver.renews_returning_code = header.renews_returning_code
+        self._driver.state = replace(self._driver.state, awaits_saves=header.awaits_saves)
         if header.inherited is not None:
             inherit(self._driver, header.inherited, header.started_at, header.policy)
         self.sequence = 0

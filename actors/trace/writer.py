@@ -183,6 +183,7 @@ class TraceWriter:
             obeys_zero_retries=True,
             tries_older_copies=True,
             excuses_rentals=True,
+            awaits_saves=True,
             renews_returning_code=True,
             inherited=inherited,
         )

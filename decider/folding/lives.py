@@ -180,6 +180,8 @@ def _with_setback(life: Life, at: datetime) -> Life:
 
 
 def _is_preemption(node: ManagedNode, life: Life, end: LifeEnd) -> bool:
+    if end.was_given_back:
+        return False
     is_lost = end.cause is EndCause.LOST or (end.is_last and end.cause is EndCause.EXIT)
     return (
         is_lost and not (life.is_setup or end.is_success) and bool(lifecycle_of(node).checkpoints)
@@ -204,7 +206,7 @@ def fold_stopped(node: ManagedNode, life: Life, end: LifeEnd | None, now: dateti
         # The note of one member's preemption also excuses the failures of its peers.
         is_free = end.expects_progress and not lifecycle_of(node).together
         has_ended_first = not end.is_last or is_free
-        if life.end.cause is EndCause.LOST and has_ended_first:
+        if end.was_given_back or (life.end.cause is EndCause.LOST and has_ended_first):
             uncounted = replace(uncounted, was_preempted=False)
         life = _with_end(node, uncounted, end, now)
     return replace(node, life=replace(_caught_up(life, end), may_run=False, stuck_since=None))

@@ -29,6 +29,7 @@ from cluster_reconciler.decider.state import (
     is_live,
     is_unread,
     lifecycle_of,
+    owes_outputs,
     starts_alone,
 )
 from cluster_reconciler.decider.steps import due, holds_nothing
@@ -90,6 +91,8 @@ class Condition(Enum):
     """
     HAS_PROGRESS = auto()
     WAS_PREEMPTED = auto()
+    MAY_BRING_SAVE = auto()
+    """The gang member leaves its machine, and the fetch may still bring a new save."""
     OWES_CHECKPOINTS = auto()
     """The node's gang shares checkpoints, and its machine may have some that are not fetched yet.
     """
@@ -165,6 +168,9 @@ class GangStep(Enum):
     This step is taken when the gang has no retry left.  It is also taken when all commands may
     already have succeeded, since stopping them reveals their results.
     """
+    COLLECT = auto()
+    """The gang's last try was preempted, and its members' fetches will show whether it had saved.
+    """
     FAIL = auto()
     SUCCEED = auto()
     REST = auto()
@@ -238,6 +244,15 @@ def is_exhausted(node: ManagedNode, life: Life) -> bool:
     lifecycle = lifecycle_of(node)
     tries = life.tries - is_excused(node, life)
     return lifecycle.is_job and tries >= lifecycle.tries and not life.has_succeeded
+
+
+def may_bring_save(node: ManagedNode, life: Life) -> bool:
+    """Return whether the job leaves its machine, so that a fetch may yet excuse a preemption."""
+    if lifecycle_of(node).restart == "never" or node.record.stage is DESTROYED:
+        return False
+    is_used_up = life.end is not None and life.end.is_last
+    leaves = is_used_up or not is_live(node) or must_move(node, life)
+    return leaves and owes_outputs(node)
 
 
 def is_excused(node: ManagedNode, life: Life) -> bool:
@@ -385,7 +400,11 @@ class Groups:
         ]
         if is_exhausted or (counts[Condition.ON_LAST_TRY] and self.has_lost_work(group, desired)):
             is_current = not counts[Condition.OUTDATED] and counts[Condition.EXISTS] >= spec.count
-            return GangStep.FAIL if is_quiet and is_current else GangStep.STOP
+            if not (is_quiet and is_current):
+                return GangStep.STOP
+            if counts[Condition.WAS_PREEMPTED] and counts[Condition.MAY_BRING_SAVE]:
+                return GangStep.COLLECT
+            return GangStep.FAIL
         if counts[Condition.MAY_BE_DONE] == spec.count:
             return GangStep.STOP
         is_prepared = counts[Condition.PREPARED] == spec.count
@@ -626,6 +645,7 @@ def _of_a_gang_member(
         and life.tries > lifecycle_of(node).tries,
         Condition.HAS_PROGRESS: life.has_progress and lifecycle_of(node).restart != "never",
         Condition.WAS_PREEMPTED: life.may_be_excused,
+        Condition.MAY_BRING_SAVE: observed.awaits_saves and may_bring_save(node, life),
         Condition.LOST_WORK: bool(life.lost_work) and not outdated,
         Condition.ON_LAST_TRY: life.tries + 1 >= lifecycle_of(node).tries,
         Condition.PREPARED: _is_prepared(node, life, spec, now)

@@ -13,7 +13,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.life import JobResult, Life
-from cluster_reconciler.decider.lives.groups import GangStep, is_exhausted, is_outdated
+from cluster_reconciler.decider.lives.groups import (
+    GangStep,
+    is_exhausted,
+    is_outdated,
+    may_bring_save,
+)
 from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.state import ManagedNode, lifecycle_of
 from cluster_reconciler.messages import LogicalNodeId, NodeGroupId, NotFetched
@@ -130,6 +135,8 @@ def _concluded(
         for _, member_life in members
     ):
         return _with_result(members, JobResult.SUCCEEDED, "")
+    if _may_get_try_back(members):
+        return []
     failures = []
     for node, member_life in members:
         end = member_life.end
@@ -142,6 +149,14 @@ def _concluded(
     _, name, reason, _ = min(failures)
     verdict = f"{name} failed first: {reason}" if is_gang else reason
     return _with_result(members, JobResult.FAILED, verdict)
+
+
+def _may_get_try_back(members: Sequence[_Member]) -> bool:
+    """Return whether the job was preempted, and has a new save or may still fetch one."""
+    lifecycle = lifecycle_of(members[0][0])
+    if lifecycle.restart == "never" or not any(life.may_be_excused for _, life in members):
+        return False
+    return any(life.has_progress or may_bring_save(node, life) for node, life in members)
 
 
 def _with_result(members: Sequence[_Member], result: JobResult, verdict: str) -> list[_Member]:

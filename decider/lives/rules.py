@@ -32,6 +32,7 @@ from cluster_reconciler.decider.lives.groups import (
     is_excused,
     is_kept,
     is_outdated,
+    may_bring_save,
     must_leave,
     must_move,
     needs_setup,
@@ -83,6 +84,7 @@ WAITS = NodeDecision()
 """The decision that a node takes no action because it waits for other nodes.  In contrast,
 `NOTHING` means that a node has nothing left to do.
 """
+_WITHOUT_NEW_START = frozenset({GangStep.WHOLE, GangStep.STOP, GangStep.COLLECT})
 
 
 class _Gang(Struct, frozen=True, gc=False):
@@ -240,6 +242,8 @@ class LifeRules:
             return None
         verdict = ""
         if result is JobResult.FAILED:
+            if self._observed.awaits_saves and life.may_be_excused and may_bring_save(node, life):
+                return None
             reason = life.end.reason if life.end else ""
             verdict = self._blame(spec, "failed first") if lifecycle_of(node).together else reason
             if life.lost_work and self._groups.has_lost_work(spec.group_id, self._desired):
@@ -259,7 +263,7 @@ class LifeRules:
             outdated = outdated or (is_gang and step is not GangStep.REST)
             if not outdated:
                 return steps.NOTHING
-        if not outdated and is_gang and step in {GangStep.WHOLE, GangStep.STOP}:
+        if not outdated and is_gang and step in _WITHOUT_NEW_START:
             return WAITS
         awaited_jobs = self._groups.awaited_jobs(spec.group_id, self._desired)
         if awaited_jobs or is_released(node, self._observed) or self._is_barred(spec):
@@ -307,8 +311,9 @@ class LifeRules:
     def _quiet(self, node: ManagedNode, life: Life, spec: LogicalNodeSpec) -> NodeDecision:
         observed, desired, now = self._observed, self._desired, self._now
         step, outdated = self._step(spec), is_outdated(node, spec, desired)
-        holds = lifecycle_of(node).together and step in {GangStep.WHOLE, GangStep.STOP}
-        if self._is_unfit(node, spec) or (must_move(node, life) and (outdated or not holds)):
+        holds = lifecycle_of(node).together and step in _WITHOUT_NEW_START
+        may_move = outdated or not holds or step is GangStep.COLLECT
+        if self._is_unfit(node, spec) or (must_move(node, life) and may_move):
             return steps.begin_delete(node, spec, now)
         if outdated:
             return NodeDecision(Amend(spec.logical_node_id, node.attempt, life.number, spec, True))

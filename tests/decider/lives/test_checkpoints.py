@@ -84,6 +84,11 @@ def test_the_extra_retries_that_a_job_earns_by_saving_checkpoints_are_capped_unt
         (LifeEnd(1, EndCause.EXIT, exit_code=143, is_last=True), "on-failure", True),
         (LifeEnd(1, EndCause.LOST), "on-failure", True),
         (LifeEnd(1, EndCause.LOST), "never", False),
+        (
+            LifeEnd(1, EndCause.EXIT, exit_code=3, is_last=True, was_given_back=True),
+            "on-failure",
+            False,
+        ),
         (LifeEnd(1, EndCause.EXIT, exit_code=1), "on-failure", False),
         (LifeEnd(1, EndCause.TIME_LIMIT), "on-failure", False),
     ],
@@ -436,8 +441,9 @@ def preempt(world, answer):
 
 
 @pytest.mark.parametrize("answer", [DOUBTED, UNWATCHED, Fetched(2)])
-def test_a_preemption_uses_no_try_if_the_job_continues_from_a_new_save_in_doubt(answer):
-    world = World(job(retries=1, **KEYS))
+@pytest.mark.parametrize("retries", [0, 1])
+def test_a_preemption_uses_no_try_if_the_job_continues_from_a_new_save_in_doubt(answer, retries):
+    world = World(job(retries=retries, **KEYS))
 
     for _ in range(3):
         preempt(world, replace(answer, has_new_save=True))
@@ -455,6 +461,64 @@ def test_a_preemption_uses_a_try_if_the_fetched_save_is_old_or_torn(answer):
         preempt(world, answer)
 
     assert world.states == {"g-0": "failed"}
+
+
+def test_a_preempted_last_try_continues_from_its_fetched_save():
+    world = World(job(retries=1, **KEYS))
+    fail(world, 1)
+
+    preempt(world, Fetched(2, is_cut=False))
+
+    assert world.running["g-0"].life.variables["CLUSTER_RECONCILER_TRY"] == "2"
+
+
+@pytest.mark.parametrize("group", [job(retries=0, **KEYS), gang(count=2, retries=0, **SHARING)])
+def test_a_preempted_last_try_fails_only_when_its_fetch_has_brought_no_save(group):
+    # given
+    world = World(group)
+    world.slow(world.provider.script.fetch("g-0"), 30)
+
+    # when, then
+    world.lose("g-0")
+    world.run(20)
+    assert not any(world.status(name).result for name in world.states)
+
+    # when, then
+    world.run(120)
+    assert set(world.states.values()) == {"failed"}
+    assert world.node("g-0").attempt == 1
+
+
+def test_a_gang_without_retries_continues_from_the_fetched_save_of_a_member_that_was_not_lost():
+    world = World(gang(count=2, retries=0, **SHARING))
+    fetches(world, Fetched(2, is_cut=False))
+
+    lose(world, "g-1")
+
+    assert world.running["g-1"].life.shared == ("/results/g-0",)
+
+
+def test_a_fetched_save_does_not_repeat_a_job_that_never_restarts():
+    world = World(job(restart="never", **KEYS))
+
+    preempt(world, Fetched(2, is_cut=False))
+
+    assert world.states == {"g-0": "failed"}
+
+
+@pytest.mark.parametrize("is_new", [True, False], ids=["this version", "version 0.6.0"])
+def test_a_trace_with_a_preempted_last_try_replays_by_the_rule_of_its_version(tmp_path, is_new):
+    world = SteppingWorld(shape(job(retries=0, **KEYS)), retry=NO_JITTER)
+    driver = world.cluster._driver
+    driver.state = replace(driver.state, awaits_saves=is_new)
+    writer = trace_world(world, path := tmp_path / "trace.jsonl", NO_JITTER)
+    world.run(1)
+
+    preempt(world, Fetched(2, is_cut=False))
+    writer.close()
+
+    assert (replayed(path)[0].difference is None) == is_new
+    assert (replayed(path, awaits_saves=False)[0].difference is None) != is_new
 
 
 def test_a_new_save_in_doubt_that_does_not_load_uses_a_try_and_leads_back_to_the_older_one():

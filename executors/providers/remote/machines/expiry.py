@@ -13,6 +13,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.executors.machines import Machine
+from cluster_reconciler.executors.node.batch.first_process import TERMINATED
+from cluster_reconciler.executors.node.keeper.command import KILLED
 from cluster_reconciler.executors.node.keeper.presence import machine_code
 from cluster_reconciler.executors.node.keeper.wall_time import REASON
 from cluster_reconciler.executors.node.task_directories import TASK_PREFIX
@@ -109,6 +112,7 @@ class Expiry:
         listed = record.listed
         if listed is not None and listed.alive and not record.has_died:
             return end  # The machine is unreachable, but has not ended.
+        end = replace(end, was_given_back=_was_given_back(end, listed))
         is_own_end = listed is None or listed.exit_code == machine_code(outcome["end"])
         if is_own_end and end.cause is not EndCause.LOST:
             return replace(end, is_last=True)  # The machine ended because its command did.
@@ -196,6 +200,17 @@ class Expiry:
             outcome = self._links.run(self._disk.outcome(record.identity, machine))
             return outcome["end"] is not None and judged(outcome["end"], record.listed).is_success
         return False
+
+
+def _was_given_back(end: LifeEnd, listed: Machine | None) -> bool:
+    """Return whether a machine has ended because of a command's own failure, and not by a signal.
+
+    A gang's machines share one exit code.  Without a listing, only the command's is known.
+    """
+    if end.is_last or end.cause is EndCause.LOST:
+        return False
+    code = listed.exit_code if listed else end.exit_code
+    return code is not None and code not in {TERMINATED, KILLED}
 
 
 def _last_words(record: LeaseRecord) -> tuple[LifeEnd, bool] | None:
