@@ -41,9 +41,8 @@ class Queue(NamedTuple):
         if self.jobs is None:
             return node.at_rest("unknown")
         job = self.jobs.get(job_of(node.machine))
-        if job is None or job.is_over or job.state == "COMPLETING":
-            how = f" ({job.state})" if job else ""
-            text = f"the reconciler's next pass, since its Slurm job has ended{how}"
+        if job is None or job.is_over or job.state == "COMPLETING" or job.was_requeued:
+            text = f"the reconciler's next pass, since its Slurm job {_how_ended(job)}"
             # Outputs that are here already are those of an earlier try.
             ended = replace(node.at_rest("finishing"), outputs=None, origin=None)
             return replace(ended, waits_for=text, wait_kind=WaitKind.OTHER)
@@ -59,6 +58,12 @@ class Queue(NamedTuple):
                 starts_alone=False,
             )
         return replace(node, usage=None)
+
+
+def _how_ended(job: Job | None) -> str:
+    if job is None:
+        return "has ended"
+    return "was requeued" if job.was_requeued else f"has ended ({job.state})"
 
 
 def job_of(machine: str) -> str:

@@ -403,6 +403,10 @@ class Agent:
             self._directories.make_root()
         return {"refusal": self._directories.refusal()}
 
+    def on_check_root(self, _request: Message) -> Message:
+        """Answer as `on_make_root` does, but create no folder."""
+        return {"refusal": self._directories.refusal()}
+
     def on_prepare_start(self, request: Message) -> None:
         """Create the directory of a node that still waits in a scheduler's queue, in a worker
         process.

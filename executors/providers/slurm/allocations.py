@@ -19,7 +19,12 @@ from cluster_reconciler.executors.node.batch.first_process import ALONE
 from cluster_reconciler.executors.node.keeper.gang import FOLDERS, HAS_FAILED, HOSTS
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.ownership import ATTEMPT, DIGEST, NODE, STARTER
-from cluster_reconciler.executors.providers.slurm.jobs import NO_SCONTROL, NOTE, Job
+from cluster_reconciler.executors.providers.slurm.jobs import (
+    EXIT_IF_REQUEUED,
+    NO_SCONTROL,
+    NOTE,
+    Job,
+)
 from cluster_reconciler.executors.providers.slurm.partitions import Hosts, of_partitions
 from cluster_reconciler.messages import AttemptIdentity
 from cluster_reconciler.messages.addresses import group_of
@@ -37,6 +42,7 @@ for the exit details that the batch script appends.
 """
 
 _SCRIPT = r"""#!/bin/sh
+{exit_if_requeued}
 cd 2>/dev/null
 trap : TERM
 export CLUSTER_RECONCILER_JWT="$SLURM_JWT"
@@ -162,6 +168,7 @@ def script(first: Sequence[str], comment: str, starters: Sequence[Starter], begi
             f""" /bin/sh -c {lines} sh "$root/$(echo $folders | cut -d ' ' -f $((index + 1)))\""""
         )
     return _SCRIPT.format(
+        exit_if_requeued=EXIT_IF_REQUEUED,
         alone=alone,
         step=f"{' '.join(_STEP)} {task} {shlex.join(first)}",
         has_failed=HAS_FAILED,

@@ -7,7 +7,7 @@ from functools import partial
 from typing import NamedTuple, Self
 
 from cluster_reconciler.executors.machines import Address, Machine
-from cluster_reconciler.executors.node.batch.first_process import GIVEN_BACK
+from cluster_reconciler.executors.node.batch.first_process import GIVEN_BACK, TERMINATED
 from cluster_reconciler.executors.node.keeper.presence import UNWRITABLE
 from cluster_reconciler.executors.providers.common.first_process import cause_of_exit
 from cluster_reconciler.executors.providers.slurm.request import seconds_on_clock
@@ -113,6 +113,11 @@ NO_SCONTROL = 69
 """The exit code of a gang's batch script that cannot list its hosts."""
 _UNFIT = {1, 2, 126, 127, NO_SCONTROL, UNWRITABLE}
 """The exit codes of a batch script that cannot start a node on its host."""
+EXIT_IF_REQUEUED = f'[ "${{SLURM_RESTART_COUNT:-0}}" = 0 ] || exit {TERMINATED}'
+"""The first line of a node's batch script.
+
+A requeued job is never used again.  It must end by itself, because the next pass waits for that.
+"""
 NOTE = " ended: "
 """The separator in a job's comment between the tags and the batch script's last error output."""
 
@@ -159,6 +164,11 @@ class Job(NamedTuple):
     def is_over(self) -> bool:
         """Return whether the job has ended and has released its resources."""
         return self.state in _ENDS
+
+    @property
+    def was_requeued(self) -> bool:
+        """Return whether Slurm has ended the job's processes, to start its script again."""
+        return self.restarts != "0"
 
     @property
     def code_and_signal(self) -> tuple[int, int]:
@@ -254,7 +264,7 @@ class Job(NamedTuple):
             state = _ENDS_BY_REASON.get(reason, "FAILED" if self.note else "CANCELLED")
         if state == "CANCELLED" and self.preempted_at.isdecimal():
             state = "PREEMPTED"
-        if state not in {"PREEMPTED", "NODE_FAIL"} and self.restarts != "0":
+        if state not in {"PREEMPTED", "NODE_FAIL"} and self.was_requeued:
             # Its processes are gone, and it would wait again under the same id.
             return "Slurm has requeued it (REQUEUED)"
         if state not in _ENDS:

@@ -72,6 +72,7 @@ from cluster_reconciler.messages import (
     RunId,
     RunNodeGroupSpec,
 )
+from cluster_reconciler.messages.uncoded import split_cause
 
 HOSTS_S = 60.0
 """The seconds for which the host list from `sinfo` is cached."""
@@ -81,6 +82,7 @@ the socket's name unique.
 """
 
 _SCRIPT = """#!/bin/sh
+{exit_if_requeued}
 cd 2>/dev/null
 unset SLURM_EXPORT_ENV
 first() {{ {starter}exec {first}; }}
@@ -282,6 +284,7 @@ class SlurmMachines:
             begins = f"folder={shlex.quote(starters[0].folder)}{machine_id}{begins}"
         version = shlex.join(("/bin/sh", "-c", f"exec {self._python} -V"))
         return _SCRIPT.format(
+            exit_if_requeued=jobs.EXIT_IF_REQUEUED,
             first=shlex.join(first),
             starter=begins,
             shortcut="" if self._needs_trial else _SHORTCUT.format(version=version, new=_NEW),
@@ -364,7 +367,7 @@ class SlurmMachines:
                 return True
         if shared and self.gangs and self.gangs.is_left_to_others(machine):
             return False
-        if not (job and job.state == "COMPLETING" and job.restarts == "0"):
+        if not (job and job.state == "COMPLETING" and not job.was_requeued):
             self._clients.output("scancel", "--quiet", job_id)
         return False
 
@@ -381,13 +384,7 @@ class SlurmMachines:
         return [*findings]
 
     def why_never(self, group: RunNodeGroupSpec) -> str:
-        """Return why Slurm would never start the group's jobs, or "" if it may or does not say.
-
-        A group without `after` submits at once, and the next listing shows a limit that it exceeds.
-        So it is checked only if `poll_interval` delays that listing until the user may have left.
-        """
-        if not group.after and self.traits.pace.list <= SLOW_S:
-            return ""
+        """Return why Slurm would never start the group's jobs, or "" if it may or does not say."""
         cause = self._why_never(group, hosts=1)
         if cause and group.count > 1 and shares_job(group.shape, group.boot):
             return self._why_never(group, hosts=group.count) and cause
@@ -462,7 +459,8 @@ class SlurmProvider(MachinesProvider):
         self._leases.orders.unfit = UnfitHosts(machines.folder / "unfit")
         self._keep_records = machines.keep_records
         self._has_unanswered = machines.has_unanswered
-        self.why_never_starts = machines.why_never
+        self._why_never = machines.why_never
+        self._lists_seldom = poll_s > SLOW_S
         self.is_pass = False
         """Whether Slurm runs the reconciler, so that the previous one had the same records."""
 
@@ -482,6 +480,26 @@ class SlurmProvider(MachinesProvider):
         super().expect(identity, spec, lease_id)
         if self.is_pass and lease_id is None and not self._has_unanswered(identity.run_id):
             self._leases.records[identity].settled_at = clock.monotonic()
+
+    def why_never_starts(self, group: RunNodeGroupSpec) -> str:
+        """Return why the group's jobs would never start, or "" if they may.
+
+        A group without `after` submits at once, and the next listing shows a limit that it exceeds.
+        So it is checked only if the user or this reconciler may have left before that listing.
+        """
+        if group.after or self.is_pass or self._lists_seldom:
+            return self._why_never(group)
+        return ""
+
+    def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
+        """Run the `doctor` checks, and apply the nodes' own rule to a writable `state_dir`."""
+        findings = [*super().diagnose(groups)]
+        disk = self._leases.disk
+        for index, finding in enumerate(findings):
+            is_writable = finding.topic == "state_dir" and finding.level == "ok"
+            if is_writable and disk and (refusal := disk.refusal()):
+                findings[index] = Finding("state_dir", "error", *split_cause(refusal))
+        return findings
 
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
         """Return the details of the node's job, or None if it has none.

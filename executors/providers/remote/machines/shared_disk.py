@@ -196,6 +196,12 @@ class SharedDisk:
 
     # -- before the machine runs ------------------------------------------------------------------
 
+    def refusal(self) -> str:
+        """Return why the folder of the node directories is foreign, or "" unless that is known."""
+        with suppress(ProviderError):
+            return str(self._links.run(self._host.ask("check_root"))["refusal"])
+        return ""
+
     def folder_before_id(self, identity: AttemptIdentity) -> str:
         """Return the path of the node's directory on the shared disk, minus the trailing machine
         id.

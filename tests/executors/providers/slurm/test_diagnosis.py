@@ -7,6 +7,7 @@ import pytest
 
 from cluster_reconciler.executors.providers.slurm import diagnosis
 from cluster_reconciler.executors.providers.slurm.clients import Clients
+from cluster_reconciler.executors.providers.slurm.machines import SlurmProvider
 
 pytestmark = pytest.mark.process
 
@@ -28,3 +29,20 @@ def test_slurm_doctor_distinguishes_an_unwritable_state_dir_from_a_missing_pytho
         found = diagnosis._state_dir(clients, python, str(tmp_path / folder))
     assert (found.topic, found.level) == (topic, level)
     assert words.format(tmp_path / folder) in found.text
+
+
+def test_slurm_doctor_fails_for_a_foreign_folder_in_state_dir_and_creates_none(
+    tmp_path, monkeypatch
+):
+    def only_state_dir(clients, *_, python, state_dir):
+        return [diagnosis._state_dir(clients, python, state_dir)]
+
+    monkeypatch.setattr(diagnosis, "findings", only_state_dir)
+    with closing(SlurmProvider(state_dir=tmp_path)) as provider:
+        [before] = provider.diagnose([])
+        (tmp_path / "machines").mkdir()
+        (tmp_path / "machines").chmod(0o777)
+        [after] = provider.diagnose([])
+
+    assert (before.level, after.level) == ("ok", "error")
+    assert "machines is not used, because anybody may write it" in after.text

@@ -39,7 +39,7 @@ SITE = {
 def refusal(monkeypatch, tmp_path):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
 
-    def of(site, *, first="", later="", poll_interval=0):
+    def of(site, *, first="", later="", poll_interval=0, is_pass=False):
         def run(_, *words, **__):
             text = next((text for word, text in (SITE | site).items() if word in words), "")
             return Finished(0, text, text)
@@ -47,6 +47,7 @@ def refusal(monkeypatch, tmp_path):
         monkeypatch.setattr(Clients, "run", run)
         shape = read(FILE.format(first=first, later=later)).loaded.shape
         provider = SlurmProvider(poll_interval=poll_interval)
+        provider.is_pass = is_pass
         try:
             check_start(shape, [provider], None)
         except RequestRefused as refused:
@@ -104,8 +105,9 @@ def test_a_partitions_accounts_count_only_if_slurm_checks_accounts(refusal, flag
     assert "does not allow the account lab" in cause if is_refused else not cause
 
 
-def test_a_first_step_is_checked_only_if_listings_are_slow(refusal):
+def test_a_first_step_is_checked_only_if_listings_are_slow_or_slurm_runs_the_reconciler(refusal):
     # The user also has a QoS that lifts the limit, but the job does not get it.
     site = {"squeue": "in|p|lab|normal|5:00:00", "format=DefaultQOS,QOS": "|lift,normal"}
     assert "group a would get no machine" in refusal(site, first='time = "5h"', poll_interval=120)
     assert not refusal(site, first='time = "5h"', poll_interval=10)
+    assert "group a would get no machine" in refusal(site, first='time = "5h"', is_pass=True)
