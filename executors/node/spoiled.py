@@ -62,24 +62,41 @@ class Guard:
             return set(), sorted(changed)
         return set(changed).difference(by_setup), by_setup
 
-    def conversions(self, missing: Iterable[str], sent: Container[str]) -> set[str]:
-        """Return the names into which tools such as `gunzip` may have turned the `missing` files.
+    def undo(self, conversions: Iterable[tuple[str, str]]) -> tuple[set[str], set[str]]:
+        """Return which of these existing conversions to remove, and which files not to restore.
 
-        Those tools refuse to overwrite their result.  Any other new file may be a checkpoint.
+        The tools refuse to overwrite their result.  If that is an output it stays, so its source
+        must not come back.
         """
-        names = set()
-        for path in missing:
-            stem, suffix = os.path.splitext(path)
-            if suffix in _PACKED:
-                names.add(stem)
-            elif suffix == ".tgz":
-                names.add(f"{stem}.tar")
+        to_remove = set()
+        used_up = set()
+        for source, result in conversions:
+            if self._is_output(result):
+                used_up.add(source)
             else:
-                names.update(path + packed for packed in _PACKED)
-        return {name for name in names if name not in sent and not self._is_output(name)}
+                to_remove.add(result)
+        return to_remove, used_up
 
     def _is_output(self, path: str) -> bool:
         return any(covers(pattern, path) for pattern in self.outputs)
+
+
+def conversions_of(missing: Iterable[str], sent: Container[str]) -> list[tuple[str, str]]:
+    """Pair the `missing` files with the names that tools such as `gunzip` may have given them.
+
+    Any other new file may be a checkpoint.
+    """
+    pairs = []
+    for path in missing:
+        stem, suffix = os.path.splitext(path)
+        if suffix in _PACKED:
+            names = [stem]
+        elif suffix == ".tgz":
+            names = [f"{stem}.tar"]
+        else:
+            names = [path + packed for packed in _PACKED]
+        pairs += [(path, name) for name in names if name not in sent]
+    return pairs
 
 
 def prepare_restore(folder: str, work: str, guard: Guard) -> set[str]:
@@ -94,9 +111,13 @@ def prepare_restore(folder: str, work: str, guard: Guard) -> set[str]:
         write_atomically(record, json.dumps(by_setup).encode())
     if spoiled:
         sent = {*brought(folder, CODE), *brought(folder, INPUTS)}
-        for path in guard.conversions(spoiled & missing, sent):
-            if os.path.isfile(f"{work}/{path}"):
-                os.unlink(f"{work}/{path}")
+        possible = conversions_of(spoiled & missing, sent)
+        to_remove, used_up = guard.undo(
+            (source, result) for source, result in possible if os.path.isfile(f"{work}/{result}")
+        )
+        spoiled -= used_up
+        for path in to_remove:
+            os.unlink(f"{work}/{path}")
         # A delivery would otherwise remove the files that the previous one has restored.
         write_atomically(f"{folder}/{RESTORED}.list", b"")
     return spoiled

@@ -54,11 +54,13 @@ def test_only_removed_files_are_sent_and_no_sent_file_counts_as_their_conversion
     assert [(task.own / name).read_text() for name in ("a", "hard")] == ["a", "a"]
 
 
-def test_outputs_are_neither_restored_nor_removed(task):
+def test_outputs_are_neither_restored_nor_removed_and_one_that_was_unpacked_replaces_its_source(
+    task,
+):
     (task.own / "a.gz").write_text("checkpoint")
     (task.own / "b.gz").rename(task.own / "b")
 
-    assert task.retry("own/a.*", "own/b") == {"own/b.gz"}
+    assert not task.retry("own/a.*", "own/b")
     assert (task.own / "b").exists()
 
 

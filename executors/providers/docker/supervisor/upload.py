@@ -20,7 +20,7 @@ from typing import TypeVar
 
 from cluster_reconciler.executors import code
 from cluster_reconciler.executors.named_inputs import excluded_from_copy
-from cluster_reconciler.executors.node.spoiled import Guard
+from cluster_reconciler.executors.node.spoiled import Guard, conversions_of
 from cluster_reconciler.executors.node.trees.listing import Entry, Tree, name_of
 from cluster_reconciler.executors.node.trees.stream import Progress
 from cluster_reconciler.executors.provider import ProviderError, Wait
@@ -185,12 +185,17 @@ class Uploader:
         if by_setup != note.get("by_setup"):
             note["by_setup"] = by_setup
             self._disk.keep({NOTE: json.dumps(self._has).encode()})
+        sent = {path for upload in self._has.values() for path in upload["paths"]}
+        possible = conversions_of(spoiled & missing, sent)
+        states = self._states([result for _, result in possible])
+        to_remove, used_up = guard.undo(
+            (source, result) for source, result in possible if states[result] == "p"
+        )
+        spoiled -= used_up
         if spoiled:
             self._title = "inputs"
             tree = self._waiting_for(partial(restoring_tree, self._life, spoiled))
-            sent = {path for upload in self._has.values() for path in upload["paths"]}
-            conversions = self._states([*guard.conversions(spoiled & missing, sent)])
-            self._take_back({path for path, state in conversions.items() if state == "p"})
+            self._take_back(to_remove)
             self._send(tree, {item.path for item in tree.entries})
 
     def _states(self, paths: list[str]) -> dict[str, str]:
