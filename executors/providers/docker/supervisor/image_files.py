@@ -22,6 +22,14 @@ PATHS_AT_ONCE = 500
 # which may lead to one.  `cr_all` prints a folder, with a slash, and everything in it.
 _FIND = """IFS=
 cr_enters() { [ -d "$1" ] && [ ! -h "$1" ] && ! cr_is_mount "$1"; }
+cr_in_mount() {
+  cr_x=.
+  until [ "$cr_x" -ef / ]; do
+    if [ ! -d "$cr_x" ] || cr_is_mount "$cr_x"; then return 0; fi
+    cr_x=$cr_x/..
+  done
+  return 1
+}
 cr_file() {
   [ -h "$1" ] || [ -f "$1" ] && ! cr_is_mount "$1" && printf '%s\\000' "${1#./}"
 }
@@ -52,8 +60,7 @@ def remove_old_data(disk: Disk, start: BootstrapSessionSpec) -> None:
 
     Call this only before the container has got any files.
     """
-    is_mounted = any(f"{disk.folder}/".startswith(f"{mount}/") for mount in disk.mounts())
-    if is_mounted or disk.folder == "/" or not (old := _old_data(disk, start)):
+    if disk.folder == "/" or not (old := _old_data(disk, start)):
         return
     if record.read(disk) is not None:  # The files may be those of a command.
         return
@@ -90,9 +97,10 @@ def _old_data(disk: Disk, start: BootstrapSessionSpec) -> set[str]:
 
 
 def _find(disk: Disk, pattern: str, action: str) -> list[str]:
-    tests = (f'[ "$1" = {quote(f"./{mount}")} ]' for mount in disk.mounts_in_folder())
+    # Names prove nothing: a link in the image may lead to the working folder, or to a mount.
+    tests = (f'[ "$1" -ef {quote(mount)} ]' for mount in disk.mounts())
     is_mount = f"cr_is_mount() {{ {' || '.join(['false', *tests])}; }}"
-    search = f"cr_find ./ {quote('/'.join(parts_of(pattern)) + '/')} {action}"
+    search = f"cr_in_mount || cr_find ./ {quote('/'.join(parts_of(pattern)) + '/')} {action}"
     if (printed := disk.run(f"{_FIND}\n{is_mount}\n{search}")) is None:
         raise NoAnswer("its shell has ended")
     return os.fsdecode(printed).split("\0")[:-1]
