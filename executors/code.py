@@ -32,6 +32,7 @@ from cluster_reconciler.executors.copied_files import (
 )
 from cluster_reconciler.executors.fingerprints import Content, Reading
 from cluster_reconciler.executors.fingerprints import tree_in as tree_in  # noqa: PLC0414
+from cluster_reconciler.executors.node.globs import may_match_in
 from cluster_reconciler.executors.node.trees.delivery import copy_file, is_folder
 from cluster_reconciler.executors.node.trees.listing import (
     Changed,
@@ -153,10 +154,26 @@ def inputs_tree(
         raise ProviderError(f"{cause}; check that they can be read") from error
     try:
         named_inputs.add_to(lister, life.named_inputs if only is None else only, stop)
+        _add_saved_work(lister, sources, life)
     except OSError as error:
         remedy = "put it back, or check `inputs` and `files` and use `apply`"
         raise ProviderError(f"one of its inputs cannot be read: {error}; {remedy}") from error
     return Tree([*map(fingerprints.writable, lister.tree.entries)], lister.tree.sources)
+
+
+def _add_saved_work(lister: Lister, sources: Mapping[str, str], life: LifeSpec) -> None:
+    """Add what a task has saved inside the folders of its row, where the `lister` has room."""
+    if life.shared or not life.checkpoints:
+        return
+    listed = {entry.path for entry in lister.tree.entries}
+    folders = {entry.path for entry in lister.tree.entries if stat.S_ISDIR(entry.mode)}
+    for path in sorted(sources.keys() - listed):
+        if os.path.dirname(path) not in folders:
+            continue  # Behind a link may be the user's originals.
+        if any(may_match_in(pattern, path) for pattern in life.checkpoints):
+            lister.add(path, sources[path], os.lstat(sources[path]))
+            if is_folder(sources[path]):
+                folders.add(path)
 
 
 def until_steady(work: Callable[[], T]) -> T:

@@ -79,7 +79,9 @@ class LifeSpec(Struct, frozen=True, gc=False, omit_defaults=True):
     place of its own.
     """
     checkpoints: tuple[str, ...] = ()
-    """The paths of the checkpoints to take from the `shared` folders.  Empty without `shared`."""
+    """The paths of the checkpoints to take from the `shared` folders.  For a task with `row_files`,
+    they are those to take from `resumes` even inside the folders of its row.
+    """
     move: Move | None = None
     """How the project's folder has moved since this command started.  `life_digest` ignores the
     move, so that the running command is still recognized.

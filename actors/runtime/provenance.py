@@ -472,6 +472,8 @@ def _with_own_files(node: ManagedNode, asked: LifeSpec) -> LifeSpec:
     except OSError as error:
         reason = f"its files cannot be listed: {error}; put them back, or use `apply`"
         raise CallFailed(EffectError(reason)) from error
+    if named and asked.resumes and (job := node.record.desired.boot_with_values.lifecycle):
+        asked = replace(asked, checkpoints=job.outputs)
     return replace(asked, named_inputs=asked.named_inputs | own)
 
 

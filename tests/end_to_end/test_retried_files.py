@@ -95,6 +95,25 @@ def test_a_retry_gets_the_spoiled_files_in_the_folder_of_its_row_again(user):
     assert_three_equal_tries(user.folder, "")
 
 
+def test_a_checkpoint_in_the_folder_of_a_row_moves_to_the_next_machine(user):
+    write_texts(user.folder)
+    (user.folder / "cluster.toml").write_text("""
+        retry.initial_delay = "10ms"
+        [groups.w]
+        matrix.t = ["texts"]
+        row_files = ["t"]
+        restart = "on-failure"
+        restart_on = "new-machine"
+        checkpoints = ["$t/run/*.log"]
+        command = "mkdir -p $t/run && cat $t/once >>$t/run/a.log && test $(wc -l <$t/run/a.log) = 2"
+    """)
+
+    user("up")
+
+    assert (user.folder / "outputs/w-0/texts/run/a.log").read_text() == "once\n" * 2
+    assert not (user.folder / "texts/run").exists()
+
+
 @pytest.mark.proof
 @pytest.mark.parametrize("kind", ["kubernetes", "slurm"])
 def test_a_retry_at_a_scheduler_gets_its_spoiled_files_again(tmp_path, kind):
@@ -160,3 +179,29 @@ def test_a_container_finds_no_old_data_of_its_image_and_its_old_output_gets_a_wa
     assert (user.folder / "host/mine.txt").exists()
     assert (user.folder / "outputs/w-0/model.pt").exists()
     assert 'from the image and the job has not written it: "model.pt";' in said
+
+
+@pytest.mark.parametrize("mount", ["./host/texts:/alias/texts", *proofs("./host:/alias")])
+def test_nothing_is_removed_from_a_mount_that_a_link_of_the_image_leads_to(user, engine, mount):
+    data = io.BytesIO(image_with(["./"]))
+    with tarfile.open(fileobj=data, mode="a") as tar:
+        link = tarfile.TarInfo("alias")
+        link.type = tarfile.SYMTYPE
+        link.linkname = "app"
+        tar.addfile(link)
+    image = engine.add_image("localhost/app:1", data.getvalue(), "WORKDIR /app")
+    for path in "texts/a.txt", "host/texts/mine.txt":
+        (user.folder / path).parent.mkdir(parents=True)
+        (user.folder / path).write_text("text")
+    (user.folder / "cluster.toml").write_text(f"""
+        providers.docker = {{ image = "{image}", network = "host" }}
+        [groups.w]
+        provider = "docker"
+        matrix.t = {{ files = "texts/*.txt" }}
+        mounts = ["{mount}"]
+        command = "true"
+    """)
+
+    user("up")
+
+    assert (user.folder / "host/texts/mine.txt").exists()

@@ -18,11 +18,13 @@ from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.kinds.kind import GroupTable
 from cluster_reconciler.executors.kinds.paths import full_path
 from cluster_reconciler.executors.matrix_files import RESERVED
-from cluster_reconciler.executors.node.globs import covers
+from cluster_reconciler.executors.named_inputs import content_of
+from cluster_reconciler.executors.node.globs import covers, may_match_in
 from cluster_reconciler.executors.row_files import places_of
 from cluster_reconciler.executors.text import printable, quoted
 from cluster_reconciler.messages import Lifecycle
 from cluster_reconciler.messages.lifecycle import folder_name, has_wildcard, tidy_name
+from cluster_reconciler.messages.matrix import Row
 from cluster_reconciler.messages.row_files import RowFiles
 
 ROWS_TRIED = 20
@@ -51,8 +53,8 @@ def judge_row_files(
     group = groups[path]
     files = group.boot.row_files
     assert files is not None
-    unreadable = [*_unreadable(document, group, files)]
-    for key_path, cause, remedy in _worded(document, path, group, unreadable):
+    unusable = [*_unreadable(document, group, files), *_holding_outputs(group, files)]
+    for key_path, cause, remedy in _worded(document, path, group, unusable):
         if takes_over():
             document.notice(key_path, f"{cause}; {remedy}")
         else:
@@ -123,6 +125,34 @@ def _why_missing(document: Document, cell: str, source: str) -> tuple[str, str]:
     if has_wildcard(cell):
         return "does not exist", "wildcards are not expanded here, so name one file or folder"
     return "does not exist", f"correct it, or leave it empty for no file; {begins}"
+
+
+def _holding_outputs(group: GroupTable, files: RowFiles) -> Iterator[_Problem]:
+    """Yield the cells whose folders already hold an output of their task.
+
+    Such a file would pass for a result, and no retry could get it again as it was sent.
+    """
+    lifecycle = group.boot.lifecycle or Lifecycle()
+    for number, row in enumerate(group.matrix):
+        for variable, name, source in places_of(files, row):
+            if os.path.isdir(source) and (found := _output_in(name, source, lifecycle, row)):
+                cause = f"holds {quoted(found)}, a file that outputs would also fetch"
+                remedy = "move that file away, or give the results other names"
+                yield _Problem(number, variable, cause, remedy)
+
+
+def _output_in(name: str, source: str, lifecycle: Lifecycle, row: Row) -> str:
+    outputs = lifecycle.with_values(row).outputs
+    inside = [glob for glob in outputs if may_match_in(glob, name) and not covers(glob, name)]
+    if not inside:
+        return ""
+    with suppress(OSError):  # The start says what cannot be read.
+        for path, entry in content_of(source):
+            if entry.is_dir() or entry.name == ".gitkeep":
+                continue
+            if any(covers(glob, f"{name}/{path}") for glob in inside):
+                return path
+    return ""
 
 
 def _clashes(

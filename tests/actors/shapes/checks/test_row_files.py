@@ -89,6 +89,8 @@ def test_an_unusable_cell_is_refused_with_its_line(project, cell, cause):
         ("row_files = ['f']\nmatrix = [\n{f='data/a'},\n{f='no'}]", r"toml:6:.*does not exist"),
         ("row_files = ['f', 'data']\nmatrix = {f='data', data='../far/a'}", "gets its f"),
         ("row_files = ['align']\nmatrix.align = '../far/a'\ncopy = '.'", "taken in copy"),
+        ("row_files = ['f']\nmatrix.f = 'data/c'\noutputs = ['$f/1']", 'holds "1"'),
+        ("row_files = ['f']\nmatrix.f = 'data/c'\ncheckpoints = ['**/1']", 'holds "1"'),
         (f"{SHEET}\nopen_matrix = true", "remove open_matrix"),
         (f"{SHEET}\nworkdir = '.'", "a folder of its own"),
         (f"{SHEET}\ninputs.data = 'data'", "overlaps with the input"),
