@@ -79,9 +79,10 @@ def test_a_retry_gets_its_spoiled_files_again_and_keeps_its_other_work(user, req
             table += f"image = '{IMAGE}'\nnetwork = 'host'\nuser = '1234'"
         (user.folder / "cluster.toml").write_text(JOB.format(more=more) + table)
 
-        user("up")
+        said = " ".join(user("up").split())
 
     assert_three_equal_tries(user.folder, more)
+    assert 'w-0: gets the original of "texts/a n"' in said
 
 
 def test_a_retry_gets_the_spoiled_files_in_the_folder_of_its_row_again(user):

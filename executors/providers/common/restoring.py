@@ -5,9 +5,11 @@ from collections.abc import Collection
 from threading import Event
 
 from cluster_reconciler.executors.code import inputs_tree
+from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.named_inputs import above
 from cluster_reconciler.executors.node.spoiled import Guard
 from cluster_reconciler.executors.node.trees.listing import Tree
+from cluster_reconciler.executors.text import quoted, some
 from cluster_reconciler.messages import BootstrapSessionSpec, LifeSpec
 
 
@@ -26,6 +28,16 @@ def guard_of(start: BootstrapSessionSpec) -> Guard | None:
         return None
     follows_setup = bool(job.setup) and not job.reuse  # A pool's setup sees no task's files.
     return Guard(tops, job.outputs, is_setup=life.is_setup, follows_setup=follows_setup)
+
+
+def warn_of_restore(start: BootstrapSessionSpec, paths: Collection[str]) -> None:
+    """Say which files are sent again, since a command may skip a step that it has done once."""
+    logger.warning(
+        "{}: gets the original of {} again, which undoes what its last try did there; "
+        "to keep such work, write it to a new file",
+        start.logical_node_id,
+        some(sorted(map(quoted, paths)), 3),
+    )
 
 
 def restoring_tree(life: LifeSpec, paths: Collection[str], stop: Event | None = None) -> Tree:

@@ -25,7 +25,11 @@ from cluster_reconciler.executors.node.trees.listing import Entry, Tree, content
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.options import OF_PROCESS, Options
 from cluster_reconciler.executors.providers.common.outputs import Transfer, fetched_in
-from cluster_reconciler.executors.providers.common.restoring import guard_of, restoring_tree
+from cluster_reconciler.executors.providers.common.restoring import (
+    guard_of,
+    restoring_tree,
+    warn_of_restore,
+)
 from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 from cluster_reconciler.executors.text import quoted, some
 from cluster_reconciler.messages import BootstrapSessionSpec, Lifecycle, LifeSpec
@@ -120,12 +124,13 @@ class WorkingFolder:
             link_in(self.path, {name: named[name] for name in named if name not in own})
             self._bring_inputs(life, own)
         elif not self.workdir and (guard := guard_of(session)):
-            code.until_steady(partial(self._restore, life, guard))
+            code.until_steady(partial(self._restore, session, life, guard))
         files.note_start(self._lease, lifecycle.outputs, is_setup=life.is_setup)
 
-    def _restore(self, life: LifeSpec, guard: Guard) -> None:
+    def _restore(self, session: BootstrapSessionSpec, life: LifeSpec, guard: Guard) -> None:
         if spoiled := prepare_restore(self._lease, self.path, guard):
             deliver(restoring_tree(life, spoiled), self._lease, self.path, "all", RESTORED)
+            warn_of_restore(session, spoiled)
 
     def _delivered(self, kind: str) -> str:
         return "" if self._is_unused else delivered(self._lease, kind)

@@ -25,7 +25,11 @@ from cluster_reconciler.executors.node.trees.listing import Entry, Tree, name_of
 from cluster_reconciler.executors.node.trees.stream import Progress
 from cluster_reconciler.executors.provider import ProviderError, Wait
 from cluster_reconciler.executors.providers.common.reporter import copy_text
-from cluster_reconciler.executors.providers.common.restoring import guard_of, restoring_tree
+from cluster_reconciler.executors.providers.common.restoring import (
+    guard_of,
+    restoring_tree,
+    warn_of_restore,
+)
 from cluster_reconciler.executors.providers.docker.containers import COPY_OF, OWN_FOLDER
 from cluster_reconciler.executors.providers.docker.disk import Disk, entry
 from cluster_reconciler.executors.providers.docker.engine.api import Json, NoAnswer
@@ -197,6 +201,7 @@ class Uploader:
             tree = self._waiting_for(partial(restoring_tree, self._life, spoiled))
             self._take_back(to_remove)
             self._send(tree, {item.path for item in tree.entries})
+            warn_of_restore(self._start, spoiled)
 
     def _states(self, paths: list[str]) -> dict[str, str]:
         """Return the letter that `_LOOK` prints for each path."""

@@ -43,7 +43,11 @@ from cluster_reconciler.executors.providers.common.reporter import (
     end_in,
     life_end,
 )
-from cluster_reconciler.executors.providers.common.restoring import guard_of, restoring_tree
+from cluster_reconciler.executors.providers.common.restoring import (
+    guard_of,
+    restoring_tree,
+    warn_of_restore,
+)
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.gpus.queue import GpusLost
 from cluster_reconciler.executors.providers.remote.agent.gpus import NodeGpus
@@ -935,6 +939,7 @@ class Node:
             await uploader.bring(partial(inputs, life))
         elif life is not None and not is_queued and (spoiled := await self._spoiled(session)):
             await uploader.bring(partial(restored, life, spoiled))
+            warn_of_restore(session.asked, spoiled)
 
     async def _spoiled(self, session: Session) -> list[str]:
         """Return the paths of the sent files that an earlier try has changed or removed."""
