@@ -137,6 +137,7 @@ def _group_views(
             summary=lifecycle.summary or None,
             scalars=lifecycle.scalars,
             open_until=open_until.get(g.group_id),
+            row_files=lifecycle.row_files,
         )
         for g in shape.groups
         for lifecycle in [g.boot.lifecycle or Lifecycle(restart_on="new-machine")]

@@ -159,6 +159,8 @@ class GroupView(Struct, frozen=True):
     """The patterns for the numbers that each job prints, by name."""
     open_until: datetime | None = None
     """Until when the group's open matrix waits for rows, or None if it expects none."""
+    row_files: tuple[str, ...] = ()
+    """The variables of the `matrix` whose values name files."""
 
     @property
     def has_numbers(self) -> bool:

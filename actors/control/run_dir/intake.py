@@ -43,6 +43,7 @@ from cluster_reconciler.messages.records import (
     earlier_step,
     task_key,
 )
+from cluster_reconciler.messages.row_files import values_on_node
 
 _NEVER = datetime.fromtimestamp(0, UTC)
 _OUTCOMES: dict[str, Outcome] = {
@@ -234,7 +235,8 @@ def _job_of(
     folder = current_outputs_folder(view, listed) if outputs else None
     if origin := origins.read(folder or view.checkpoint or ""):
         job = replace(with_origin(job, origin, start.project), made_from=_made_from(view, origin))
-    summary = "" if outcome == "skipped" else filled_summary(group.summary or "", view.values)
+    values = values_on_node(view.values, group.row_files)
+    summary = "" if outcome == "skipped" else filled_summary(group.summary or "", values)
     job = with_folder(job, folder, summary, in_workdir=bool(group.workdir))
     return without_texts(job) if job.numbers and may_have_secrets(view, listed) else job
 

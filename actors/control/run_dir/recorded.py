@@ -172,6 +172,7 @@ def _group_view(group: GroupRecord, project: str) -> GroupView:
         workdir=absolute(group.workdir, project) or None,
         summary=group.summary or None,
         scalars=group.scalars,
+        row_files=group.row_files.variables if group.row_files else (),
     )
 
 

@@ -44,6 +44,7 @@ from cluster_reconciler.actors.records.summary import (
 from cluster_reconciler.actors.reports.staleness import GONE, UNCHECKED
 from cluster_reconciler.executors import origins
 from cluster_reconciler.messages.lifecycle import filled_summary
+from cluster_reconciler.messages.row_files import values_on_node
 
 _FIXED = ("node", "state", "duration", "cost", "note")
 _NONE = Summary()
@@ -277,7 +278,7 @@ class Summaries:
             )
             if live is None:
                 continue
-            summary, name = _NONE, filled_summary(str(group.summary), job.values)
+            summary, name = _NONE, _summary_path(job, group)
             if live.at:
                 reader = self._readers[job.node]
                 retried_at = job.started_at if job.restarts else None
@@ -312,6 +313,11 @@ class Summaries:
         return printed or judged.printed.get(job.node) or Printed()
 
 
+def _summary_path(job: NodeView, group: GroupView) -> str:
+    """Return the group's `summary`, filled with the values that the job has got on its node."""
+    return filled_summary(group.summary or "", values_on_node(job.values, group.row_files))
+
+
 def _chosen(status: RunStatus, names: Sequence[str]) -> list[NodeView]:
     jobs = jobs_of(status)
     if named := set(names):
@@ -335,7 +341,7 @@ def _from_records(jobs: _Jobs, files: RunFiles) -> dict[str, Summary]:
     The job must have succeeded, and neither its outputs nor its `summary` key may have changed.
     """
     current = {
-        (job.node, filled_summary(str(group.summary), job.values)): job
+        (job.node, _summary_path(job, group)): job
         for job, group in jobs
         if job.stale == () and not str(group.summary).endswith(".json")
     }
@@ -448,7 +454,7 @@ def _columns(names: Iterable[str], source: str, taken: Container[str]) -> dict[s
 def _read(
     reader: SummaryReader, job: NodeView, group: GroupView, listed: origins.Listing, absent: str
 ) -> Summary:
-    name = filled_summary(str(group.summary), job.values)
+    name = _summary_path(job, group)
     if (folder := current_outputs_folder(job, listed)) is None:
         is_gone = job.outputs and not job.checkpoint
         return Summary(fault=GONE if is_gone else f"{name} is missing")

@@ -474,3 +474,27 @@ def test_the_results_of_calls_do_not_claim_that_their_code_is_current():
     table = table_of(replace(job(0), values={"function": "train", "call": "ab"}))
 
     assert "not checked for changes: the code of calls" in table.warnings[-1]
+
+
+@pytest.mark.process
+def test_a_summary_that_is_named_after_a_file_outside_the_project_is_found(user, monkeypatch):
+    # given a summary whose path has another value on the node than in the row
+    (user.folder / "a.fq").touch()
+    (folder := user.folder / "project").mkdir()
+    monkeypatch.chdir(folder)
+    (folder / "cluster.toml").write_text("""[groups.worker]
+matrix = { f = ["../a.fq"] }
+row_files = ["f"]
+command = '''echo '{"reads": 4711}' > $f.json'''
+summary = "$f.json"
+""")
+
+    # when the task runs, and its records are later read from another place
+    said = user("up")
+    folder.rename(folder.with_name("moved"))
+    shown = user("results")
+
+    # then both show its number
+    assert "missing" not in said + shown
+    assert "4711" in said
+    assert "4711" in shown
