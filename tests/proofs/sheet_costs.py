@@ -6,13 +6,15 @@ aim.  Run it on a quiet machine.
 sample  We and Snakemake first process all pairs, with a task for each and a step that merges the
         results.  That has no aim.  Then, in each turn, one sample is added, and `up --stale` or
         `snakemake` must run its task and the merge.
-plan    Processes a long sheet and one with a tenth of its rows, which takes minutes.  Then one
-        file of each is edited, and `plan --stale` must name it.  The memory is the peak RSS.
+plan    Takes a long sheet and one with a tenth of its rows.  Their first row really runs, and the
+        others get copies of its outputs and records.  Then one file of each sheet is edited, and
+        `plan --stale` must name it and find the other rows done.  The memory is the peak RSS.
 
 All files go below TMPDIR, which must be on a disk for the syncs to count.  With --alone, only our
 side runs.  Install Snakemake in an environment of its own, and put its command on the PATH.
 """
 
+import csv
 import ctypes
 import os
 import shutil
@@ -23,8 +25,17 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.records.contents import with_contents
+from cluster_reconciler.actors.records.format import decoded, encoded, shortened
+from cluster_reconciler.executors import origins
+from cluster_reconciler.executors.fingerprints import digest_of
+from cluster_reconciler.executors.input_hashes import fingerprint_of
+from cluster_reconciler.messages.records import OWN_FILES, JobRecord, earlier_step
 from tests.proofs.command_line import parser_of
 from tests.proofs.folder_costs import TEXT, WORDS, in_turns, measured, report, words_in
 from tests.proofs.local_costs import PARALLEL, PR_SET_CHILD_SUBREAPER, UP
@@ -76,8 +87,7 @@ def process_new_sheet(home, words, files, rows):
     for name, text in (files | {"count.sh": COUNT, "samples.csv": "sample,left,right\n"}).items():
         (project / name).write_text(text)
     add_samples(project, range(rows))
-    seconds, _ = measured(words, project, home)
-    print(f"  {home.name}: all {rows} pairs took {seconds:.1f} s", flush=True)
+    return measured(words, project, home)[0]
 
 
 def sample(folder, options):
@@ -87,7 +97,8 @@ def sample(folder, options):
     if not options.alone:
         sides["Snakemake"] = ("snakemake", f"--cores={PARALLEL}"), {"Snakefile": SNAKEFILE}
     for name, (words, files) in sides.items():
-        process_new_sheet(folder / name, words, files, options.pairs)
+        seconds = process_new_sheet(folder / name, words, files, options.pairs)
+        print(f"  {name}: all {options.pairs} pairs took {seconds:.1f} s", flush=True)
     times = defaultdict(list)
     for turn, name in in_turns(sides, options.turns):
         home = folder / name
@@ -99,6 +110,51 @@ def sample(folder, options):
         merged = words_in([home / "project/outputs/merge-0/all"])
         assert merged == [WORDS] * 2 * (number + 1), "the merge is out of date"
     return report(times, {}, "Snakemake", SAMPLE_AIM)
+
+
+def copied_task(project, started, done, number, row):
+    """Give a row outputs like those of the task that has run, and return its two records."""
+    node = f"count-{number}"
+    fetch = f"{number:012x}"
+    folder = project / "outputs" / node
+    folder.mkdir()
+    (folder / "words").write_text(node)
+    label = origins.read(f"{project}/outputs/{done.outputs}")
+    origins.write(str(folder), replace(label, ids=(fetch,), node=node, values=row))
+    pair = row["left"], row["right"]
+    hashes = {path: digest_of(f"{project}/{path}", None).hex()[:32] for path in pair}
+    inputs = {OWN_FILES: fingerprint_of(hashes)}
+    own = {"id": f"{number:016x}", "node": node, "values": row, "attempt": number + 1}
+    done = with_contents(replace(done, outputs=node, fetch=fetch), str(folder))
+    jobs = started, replace(done, result_id=done.files)
+    return [replace(job, made_from=replace(job.made_from, inputs=inputs), **own) for job in jobs]
+
+
+def make_processed_sheet(home, count):
+    """Run a sheet of one row, and extend its files and records as if `count` rows had run."""
+    process_new_sheet(home, UP, {"cluster.toml": SHAPE}, 1)
+    project = home / "project"
+    add_samples(project, range(1, count))
+    rows = tuple(csv.DictReader((project / "samples.csv").read_text().splitlines()))
+    [file] = project.glob("outputs/.results/*.jsonl")
+    first, *between, last = map(decoded, file.read_bytes().splitlines())
+    real = [record for record in between if isinstance(record, JobRecord)]
+    jobs = [replace(job, count=count) for job in real if job.group == "count"]
+    started, done = jobs[0], jobs[-1]
+    for number in range(1, count):
+        jobs += copied_task(project, started, done, number, rows[number])
+    latest = {job.task: job for job in jobs}
+    after = {"count": earlier_step(latest, latest)}
+    merges = (job for job in real if job.group == "merge")
+    jobs += [replace(job, made_from=replace(job.made_from, after=after)) for job in merges]
+    group, merge = last.groups
+    tasks = {f"count-{number}": row for number, row in enumerate(rows)}
+    left_out = *group.left_out, *group.row_files.cells_in(rows[1:])
+    groups = replace(group, tasks=tasks, rows=rows, left_out=left_out), merge
+    first = replace(first, groups=groups)
+    last = replace(last, groups=groups)
+    stopping = shortened(replace(last, ended_at=None), first)
+    file.write_bytes(b"".join(map(encoded, [first, *jobs, stopping, last])))
 
 
 def measured_plan(home):
@@ -116,7 +172,10 @@ def plan(folder, options):
     print(f"plan --stale after one edit, median of {options.turns} (range)")
     sizes = {"short": options.rows // 10, "long": options.rows}
     for name, rows in sizes.items():
-        process_new_sheet(folder / name, UP, {"cluster.toml": SHAPE}, rows)
+        with ProcessPoolExecutor(1) as pool:  # A child's peak RSS begins at that of its parent.
+            pool.submit(make_processed_sheet, folder / name, rows).result()
+        said = measured_plan(folder / name)[2]  # This saves the hashes, as `up` would have.
+        assert f"{rows} done" in said, said
         (folder / name / "project/reads/0_2.fq").write_text("edited")
     times, memory = defaultdict(list), defaultdict(list)
     for _, name in in_turns(sizes, options.turns):
