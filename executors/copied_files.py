@@ -144,16 +144,27 @@ def matcher(folder: str, left_out: Sequence[str]) -> Callable[[str], bool]:
 def _glob_matcher(left_out: Sequence[str]) -> Callable[[str], bool]:
     """Return a function that says whether a glob in `left_out` covers a relative path.
 
-    The globs are indexed by their literal prefix for speed, because each task may add its own.
+    Each task may add its own, so plain paths are in a set, and the others are indexed by their
+    literal prefix.
     """
+    plain = set()
     by_start: dict[str, list[str]] = {}
     for glob in _globs_in(left_out):
         start = re.split(r"/?[*?[]", "/".join(parts_of(glob)))[0]
-        by_start.setdefault(start, []).append(glob)
+        if start == glob:
+            plain.add(glob)
+        else:
+            by_start.setdefault(start, []).append(glob)
     lengths = {*map(len, by_start)}
-    return lambda path: any(
-        covers(glob, path) for length in lengths for glob in by_start.get(path[:length], ())
-    )
+
+    def is_covered(path: str) -> bool:
+        above = path
+        while above and above not in plain:
+            above = above.rpartition("/")[0]
+        globs = (glob for length in lengths for glob in by_start.get(path[:length], ()))
+        return bool(above) or any(covers(glob, path) for glob in globs)
+
+    return is_covered
 
 
 def _globs_in(left_out: Sequence[str]) -> list[str]:

@@ -36,8 +36,10 @@ MANY_FILES, REUSE_FACTOR = 2000, 10
 them took.  Otherwise a sweep of short tasks would do little else than list files.
 """
 
-_Hashes = dict[bytes, tuple[tuple[int, ...], str]]
-"""The `stat` values and the hash of each file, by its relative path."""
+_Hashes = dict[bytes, msgspec.Raw]
+"""The entry of each file, by its relative path.  Entries stay encoded to save memory."""
+_ENTRY = msgspec.msgpack.Decoder(tuple[tuple[int, ...], str])
+"""Decodes an entry to the `stat` values and the hash of its file."""
 
 
 class InputFiles(msgspec.Struct, frozen=True):
@@ -113,7 +115,10 @@ class KnownHashes:
 
     def get(self, key: bytes, info: os.stat_result) -> str | None:
         """Return the hash that is known under `key`, if `info` shows that the file is unchanged."""
-        version, digest = self._hashes.get(key, ((), ""))
+        try:
+            version, digest = _ENTRY.decode(self._hashes[key])
+        except (KeyError, UnicodeError, msgspec.DecodeError):
+            return None
         return digest if version == version_of(info) else None
 
     def read(self, key: bytes, path: str, info: os.stat_result) -> str:
@@ -121,7 +126,8 @@ class KnownHashes:
         is_settled = abs(time.time_ns() - info.st_ctime_ns) > fingerprints.SETTLED_NS
         digest = fingerprints.digest_of(path, self._stop).hex()[:32]
         if is_settled:
-            self._hashes[key] = version_of(info), digest
+            with suppress(OverflowError):  # The file is dated centuries away.
+                self._hashes[key] = msgspec.Raw(msgspec.msgpack.encode((version_of(info), digest)))
             self._unsaved_bytes += info.st_size + OPENING_BYTES
         if time.monotonic() > self._saved_at + SAVE_S:
             self.save()
@@ -140,7 +146,7 @@ class KnownHashes:
         if self._file is None or self._unsaved_bytes < SAVED_BYTES_MIN:
             return
         self._unsaved_bytes, self._saved_at = 0, time.monotonic()
-        with self._lock, suppress(OSError, OverflowError):
+        with self._lock, suppress(OSError):
             self._file.parent.parent.mkdir(0o700, parents=True, exist_ok=True)
             self._file.parent.mkdir(0o700, exist_ok=True)
             write_whole(self._file, msgspec.msgpack.encode(self._hashes))

@@ -447,7 +447,9 @@ class Fingerprinter:
             for given in (recorded, *checkpoint):
                 compared.add((given.any_code, current.any_code))
                 for name, fingerprint in (given.inputs or {}).items():
-                    compared.add((fingerprint, (current.inputs or {}).get(name)))
+                    now = (current.inputs or {}).get(name)
+                    if now and now != fingerprint:  # Each task may have files of its own.
+                        compared.add((fingerprint, now))
         found = {}
         for old, new in compared:
             if old and new and old.startswith(STAMPED):

@@ -7,6 +7,7 @@ checkpoint of another.
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import chain
 from zlib import crc32
 
 from msgspec import Struct
@@ -63,9 +64,9 @@ def why_no_files(files: MatrixFiles, rows: Rows) -> str | None:
     return None
 
 
-def identity_of(row: Mapping[str, str]) -> frozenset[tuple[str, str]]:
+def identity_of(row: Mapping[str, str]) -> tuple[str, ...]:
     """Return a hashable key for one task's parameters, ignoring their order."""
-    return frozenset(row.items())
+    return tuple(chain.from_iterable(sorted(row.items())))  # A frozenset is four times as large.
 
 
 def rows_from(given: Iterable[Mapping[str, str | float]]) -> Rows:

@@ -274,8 +274,9 @@ def earlier_step(tasks: Iterable[TaskKey], records: Mapping[TaskKey, JobRecord])
     used = (task for task in tasks if task not in records or records[task].outcome != "cancelled")
     results = {ascii(task): _result_of(records.get(task)) for task in used}
     is_known = all(results.values())
-    pairs = (f"{task}{result!a}" for task, result in results.items())
-    return EarlierStep(_digest(results), _digest(pairs) if is_known else None)
+    names = sorted(results)
+    pairs = (f"{name}{results[name]!a}" for name in names)
+    return EarlierStep(_digest(names), _digest(pairs) if is_known else None)
 
 
 def _result_of(record: JobRecord | None) -> str:
@@ -283,7 +284,13 @@ def _result_of(record: JobRecord | None) -> str:
 
 
 def _digest(lines: Iterable[str]) -> str:
-    return sha256("\n".join(sorted(lines)).encode()).hexdigest()[:16]
+    """Hash the lines as if they were joined by line breaks, without holding all of them."""
+    total = sha256()
+    separator = b""
+    for line in lines:
+        total.update(separator + line.encode())
+        separator = b"\n"
+    return total.hexdigest()[:16]
 
 
 def command_digest(boot: BootSpec, image: str) -> str:

@@ -13,7 +13,7 @@ from cluster_reconciler.messages import LogicalNodeId, NodeGroupId, RunNodeGroup
 from cluster_reconciler.messages.matrix import Row, Rows, identity_of, why_no_matrix
 from cluster_reconciler.messages.shape import NODES_MAX, node_name
 
-_Numbers = dict[frozenset[tuple[str, str]], int]
+_Numbers = dict[tuple[str, ...], int]
 
 
 class OpenMatrices:

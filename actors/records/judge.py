@@ -205,10 +205,12 @@ class FreshnessJudge:
         """Return which files differ, for each pair of a recorded and a present fingerprint."""
         compared = (job for job in (*jobs, *older) if job.group in current)
         alike = groupby((job.made_from, current[job.group]) for job in compared)
-        pairs = [pair for pair, _ in alike]
-        for job in (job for job in jobs if job.task in own_files.get(job.group, ())):
-            now = Fingerprints(inputs={OWN_FILES: own_files[job.group][job.task].fingerprint})
-            pairs.append((job.made_from, now))
+        of_tasks = (
+            (job.made_from, Fingerprints(inputs={OWN_FILES: own.fingerprint}))
+            for job in jobs
+            if (own := own_files.get(job.group, {}).get(job.task))
+        )
+        pairs = chain((pair for pair, _ in alike), of_tasks)
         differences = self._fingerprinter.differences(self._folders, pairs)
         for job in jobs:
             had = (job.made_from.inputs or {}).get(OWN_FILES)

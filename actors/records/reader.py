@@ -14,6 +14,7 @@ from datetime import UTC, datetime, timedelta
 from functools import cache, cached_property
 from operator import itemgetter
 from pathlib import Path
+from zlib import crc32
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -31,6 +32,7 @@ from cluster_reconciler.actors.records.format import (
 )
 from cluster_reconciler.actors.records.holdings import Holding, best_for, holding_of
 from cluster_reconciler.actors.records.homes import absolute, logs_folder
+from cluster_reconciler.actors.records.sharing import Sharing
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.text import printable, some
 from cluster_reconciler.messages.accounts import JobAccount, account_in
@@ -68,22 +70,25 @@ class Content(Struct):
     faults: list[str] = []
 
 
-def read_file(path: str, kept: dict[bytes, JobRecord] | None = None) -> Content:
+def read_file(
+    path: str, kept: dict[int, JobRecord] | None = None, sharing: Sharing | None = None
+) -> Content:
     """Parse a file of job records, listing unusable lines in the result's `faults`.
 
-    A missing file counts as empty.  A start repeats the line of each job that it keeps.  Such lines
+    A missing file counts as empty.  A start repeats the line of each job that it keeps.  Such jobs
     are collected in `kept`, so that they need no decoding in the next file.
     """
     name = os.path.basename(path)
     content = Content()
     damaged = []
     newer = []
+    sharing = sharing or Sharing()
     try:
         for number, line in _without_conflicts(_lines(path)):
             try:
-                record = (kept and kept.get(line)) or decoded(line)
+                record = (kept and kept.get(_key_of(line))) or sharing.compact(decoded(line))
                 if kept is not None and isinstance(record, JobRecord) and record.start not in name:
-                    kept[line] = record
+                    kept[_key_of(line)] = record
                 records = [record]
             except NewerLine:
                 records = []
@@ -111,6 +116,11 @@ def read_file(path: str, kept: dict[bytes, JobRecord] | None = None) -> Content:
             text = f"{path} {cause} at {where}, so only the other records are used; {advice}"
             content.faults.append(printable(text))
     return content
+
+
+def _key_of(line: bytes) -> int:
+    """Return 96 bits that stand for the line, which is too large to hold on to."""
+    return hash(line) << 32 | crc32(line)
 
 
 def _lines(path: str) -> Iterator[bytes]:
@@ -371,7 +381,8 @@ def read(homes: Iterable[str], only: str = "") -> Records:
     starts: dict[str, RecordedStart] = {}
     faults: list[str] = []
     job_homes: dict[str, str] = {}
-    kept: dict[bytes, JobRecord] = {}
+    kept: dict[int, JobRecord] = {}
+    sharing = Sharing()
     sizes: dict[str, dict[str, int]] = {}
     for home in {os.path.realpath(home): os.path.abspath(home) for home in homes}.values():
         folder = f"{home}/{origins.RESULTS}"
@@ -379,7 +390,7 @@ def read(homes: Iterable[str], only: str = "") -> Records:
         for name in sizes[folder]:
             if only and not re.search(rf"\b{re.escape(only)}(\b|_)", name):
                 continue
-            content = read_file(f"{folder}/{name}", None if only else kept)
+            content = read_file(f"{folder}/{name}", None if only else kept, sharing)
             faults += content.faults
             if not (content.start or content.jobs):
                 if not (content.faults or only):  # A run that is up may be about to fill its file.

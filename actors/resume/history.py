@@ -119,17 +119,17 @@ def numbered(
     A node's name includes its row number, so this keeps the names stable.  If two successful tasks
     had the same number, the older task gets an unused one.  `wanted` has the shape's tasks.
     """
-    known = {}
-    for name in shape.rows:
+
+    def rows_of(name: str) -> tuple[Row, ...]:
         pasts = [g.rows for start in starts for g in start.record.groups if g.name == name]
         last = pasts[-1] if pasts else ()
-        listed = {*map(identity_of, last)}
+        removed = {identity_of(row) for row in last if task_key(name, "", row) not in wanted}
         rows: dict[int, Row] = {}
         displaced = []
         for task, job in records.items():
             if job.group != name or not job.values:
                 continue
-            if task in wanted or identity_of(job.values) in listed:
+            if task in wanted or identity_of(job.values) in removed:
                 number = _number_of(job.node)
                 is_taken = number is None or rows.setdefault(number, job.values) != job.values
                 if is_taken and job.is_settled:
@@ -143,8 +143,9 @@ def numbered(
         size = max(rows, default=-1) + 1
         if name in shape.added_rows():  # A row that is added later must get an unused folder.
             size = max([size, *map(len, pasts)])
-        known[name] = tuple(rows.get(number, {}) for number in range(size))
-    return shape.with_rows(known)
+        return tuple(rows.get(number, {}) for number in range(size))
+
+    return shape.with_rows({name: rows_of(name) for name in shape.rows})
 
 
 def with_lost_rows(shape: ClusterShape, start: RecordedStart) -> ClusterShape:

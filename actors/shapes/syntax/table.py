@@ -54,7 +54,7 @@ def read_table(path: str) -> Table:
     lines = _lines_in(_text_of(path, remarks), remarks)
     first, header = next(lines, (0, []))
     names = [name for name in header if name]
-    rows: dict[frozenset[tuple[str, str]], tuple[int, Row]] = {}
+    rows: dict[tuple[str, ...], tuple[int, Row]] = {}
     # pandas and R write the rows' numbers into a first column that has no name.
     has_index = bool(header) and not header[0]
     for number, cells in lines:

@@ -18,6 +18,7 @@ from cluster_reconciler.actors.records.reader import read
 from cluster_reconciler.actors.records.start_files import StartFiles
 from cluster_reconciler.actors.records.writer import RecordFile
 from cluster_reconciler.messages.records import JobRecord
+from cluster_reconciler.messages.row_files import RowFiles
 from tests.kits.file_trees import write
 from tests.kits.seeds import SEED
 
@@ -60,6 +61,27 @@ def test_the_last_version_of_a_record_in_a_file_of_result_records_wins(home):
 
     assert (jobs_in(records), records.faults) == ([job(1), job(0)], [])
     assert (records.starts[0].record, records.starts[0].project) == (ended, str(home.parent))
+
+
+def test_the_records_of_a_sheet_share_equal_parts_and_keep_their_differences(home):
+    # given tasks that differ in little, one of them with its values in another order
+    rows = [{"x": str(number), "y": "1"} for number in range(4)]
+    group = GroupRecord(name="t", rows=tuple(rows), row_files=RowFiles(("x",), "."))
+    jobs = [
+        job(0, values=rows[0], env={"A": "1"}),
+        job(1, values=rows[1], env={"A": "1"}, numbers={"ok": 1}),
+        job(2, values=rows[2], env={"A": "2"}, numbers={"ok": True}),
+        job(3, values={"y": "1", "x": "3"}),
+    ]
+
+    # when they are read
+    records = stored(home, replace(START, groups=(group,)), *jobs)
+
+    # then each is as it was written, and equal parts exist once
+    found = jobs_in(records)
+    assert repr(found) == repr(jobs)
+    assert found[0].env is found[1].env
+    assert found[0].values is records.starts[0].record.groups[0].rows[0]
 
 
 def test_a_job_record_can_be_saved_with_nan_infinity_and_non_utf8_paths(home):
