@@ -321,12 +321,18 @@ def test_a_change_beside_a_lock_in_a_dict_with_other_keys_than_strings_is_named(
     [
         "_on = False\ndef g():\n global _on\n if not _on: SET_UP; _on = True",
         "ON = False\ndef g():\n global ON\n if ON: return\n SET_UP; ON = True",
-        "_d = None\ndef g():\n global _d\n if _d is None: SET_UP; _d = 'cpu'\n"
-        "def reset():\n global _d\n _d = None",
-        "class C:\n _on = False\n @classmethod\n def g(cls):\n"
-        "  if not cls._on: SET_UP; cls._on = True\ng = lambda: C.g()",
-        "_on = False\ndef once(h):\n def wrapper():\n  global _on\n  if not _on: h(); _on = True\n"
-        " return wrapper\n@once\ndef g(): SET_UP",
+        (
+            "_d = None\ndef g():\n global _d\n if _d is None: SET_UP; _d = 'cpu'\n"
+            "def reset():\n global _d\n _d = None"
+        ),
+        (
+            "class C:\n _on = False\n @classmethod\n def g(cls):\n"
+            "  if not cls._on: SET_UP; cls._on = True\ng = lambda: C.g()"
+        ),
+        (
+            "_on = False\ndef once(h):\n def wrapper():\n  global _on\n  if not _on: h(); _on = True\n"
+            " return wrapper\n@once\ndef g(): SET_UP"
+        ),
         "def g():\n if not g.done: SET_UP; g.done = True\ng.done = False",
         "_on, LOG = False, []\ndef g():\n global _on\n if not _on: SET_UP; _on = True; LOG.append(1)",
     ],
@@ -442,10 +448,14 @@ def test_a_container_that_a_call_adds_to_and_reads_stays_in_its_key(script, read
     "module",
     [
         "M = {}\ndef f(n=2):\n if n not in M: M[n] = n\n return M[n]",
-        "class C:\n on = False\n def go(self):\n  if not self.on: self.on = True\n"
-        "M = C()\ndef f(): M.go()",
-        "class T:\n def __enter__(t): t.began = 1\n def __exit__(*_): pass\n"
-        "M = T()\ndef f():\n with M: pass",
+        (
+            "class C:\n on = False\n def go(self):\n  if not self.on: self.on = True\n"
+            "M = C()\ndef f(): M.go()"
+        ),
+        (
+            "class T:\n def __enter__(t): t.began = 1\n def __exit__(*_): pass\n"
+            "M = T()\ndef f():\n with M: pass"
+        ),
     ],
 )
 def test_other_working_memory_that_the_script_has_filled_is_named(script, module):
