@@ -1,7 +1,7 @@
 """Converts between a group of jobs and its record.  This module is slow to import."""
 
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from cluster_reconciler.actors.records.format import GroupRecord
 from cluster_reconciler.actors.records.homes import relative
@@ -52,6 +52,18 @@ def group_record(
         matrix_files=sources.matrix_files,
         row_files=sources.row_files,
     )
+
+
+def with_former_rows(shape: ClusterShape, recorded: Iterable[GroupRecord]) -> ClusterShape:
+    """Return the shape with the rows that its groups with `row_files` had in their last record.
+
+    A run leaves the files of a removed row out of its code, so a comparison must do the same.
+    """
+    rows = {group.name: group.rows for group in recorded}
+    names = [group.group_id for group in shape.groups if group.boot.row_files]
+    if not names:
+        return shape
+    return shape.with_rows({name: rows.get(name, ()) for name in names})
 
 
 def sources_in(group: GroupRecord, project: str) -> Sources:

@@ -17,6 +17,7 @@ from cluster_reconciler.actors.control.run_dir.intake import (
 from cluster_reconciler.actors.control.run_dir.projects import full_name
 from cluster_reconciler.actors.control.run_dir.recorded import add_left_behind
 from cluster_reconciler.actors.records.contents import Checker
+from cluster_reconciler.actors.records.groups import with_former_rows
 from cluster_reconciler.actors.records.homes import homes_for, homes_of, state_home
 from cluster_reconciler.actors.records.judge import FreshnessJudge, sources_by_group
 from cluster_reconciler.actors.records.reader import RecordedStart, Records, read
@@ -205,7 +206,8 @@ def progress_of(
     asked = tasks if mode is Mode.FAILED else ()
     standing = standing_in(history.starts, asked, past_false_starts=mode is Mode.STALE)
     records, found = standing.false_starts | standing.records, history.found
-    sources = sources_by_group(shape, loaded.elsewhere)
+    recorded = (group for start in history.starts for group in start.record.groups)
+    sources = sources_by_group(with_former_rows(shape, recorded), loaded.elsewhere)
     with closing(Fingerprinter(inform)) as fingerprinter:
         judge = FreshnessJudge(fingerprinter, found.homes(), found.condition_of, waits=True)
         past = found.jobs_of(history.starts[-1].record.run) if history.starts else []

@@ -22,7 +22,7 @@ from cluster_reconciler.actors.control.run_dir.results import with_accounts
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles
 from cluster_reconciler.actors.logs.scalars import Printed
 from cluster_reconciler.actors.records.edited_tables import table_edit, table_of
-from cluster_reconciler.actors.records.groups import sources_in
+from cluster_reconciler.actors.records.groups import sources_in, with_former_rows
 from cluster_reconciler.actors.records.judge import FreshnessJudge, notices_of, sources_by_group
 from cluster_reconciler.actors.records.live import NOT_FETCHED
 from cluster_reconciler.actors.records.reader import RecordedStart, Records
@@ -173,7 +173,10 @@ def _sources(start: RecordedStart, loaded: LoadedShape | None) -> dict[str, Sour
         for name, recorded in sources.items():
             elsewhere = dict.fromkeys(others, replace(recorded, command=None))
             sources[name] = replace(recorded, elsewhere=elsewhere)
-    return sources | sources_by_group(loaded.shape, loaded.elsewhere) if loaded else sources
+    if loaded is None:
+        return sources
+    shape = with_former_rows(loaded.shape, start.record.groups)
+    return sources | sources_by_group(shape, loaded.elsewhere)
 
 
 def judged(folder: RunFiles, status: RunStatus) -> Judged:
