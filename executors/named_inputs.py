@@ -41,7 +41,8 @@ def above(name: str) -> list[str]:
 def add_to(lister: Lister, inputs: Mapping[str, str], stop: Event | None = None) -> None:
     """Add the files and folders in `inputs` (destination name -> local path) to a file listing.
 
-    An input that is itself a symbolic link is followed.  Links inside a folder stay links.
+    An input that is itself a symbolic link is followed.  Links inside a folder stay links, unless
+    they are inputs too.
     """
     folders = {entry.path for entry in lister.tree.entries if stat.S_ISDIR(entry.mode)}
     real_folder = cache(os.path.realpath)  # A shard has many files in few folders.
@@ -59,10 +60,17 @@ def add_to(lister: Lister, inputs: Mapping[str, str], stop: Event | None = None)
                 Entry(folder, stat.S_IFDIR | 0o755, 0, source_stat.st_mtime_ns)
             )
         lister.add(name, real, source_stat)
+        if stat.S_ISDIR(source_stat.st_mode):
+            folders.add(name)
         for path, child in content_of(real) if stat.S_ISDIR(source_stat.st_mode) else ():
             if stop is not None and stop.is_set():
                 raise InterruptedError("it was stopped")
-            lister.add(f"{name}/{path}", child.path, child.stat(follow_symlinks=False))
+            inner = f"{name}/{path}"
+            if child.is_symlink() and inner in inputs:
+                continue
+            if child.is_dir(follow_symlinks=False):
+                folders.add(inner)
+            lister.add(inner, child.path, child.stat(follow_symlinks=False))
 
 
 def _stat_of_input(source: str) -> os.stat_result:

@@ -7,6 +7,8 @@ import pytest
 
 import cluster_reconciler
 from cluster_reconciler import Group
+from cluster_reconciler.executors.row_files import source_of
+from cluster_reconciler.messages.row_files import RowFiles
 from tests.kits.clouds.vast_kit import project_at_vast
 from tests.kits.schedulers.alice import alice_on
 from tests.kits.schedulers.box import UID
@@ -100,6 +102,67 @@ def test_local_tasks_run_again_only_for_edited_and_new_samples(user, folder):
     assert "stale" not in user("results")
     (moved / "reads/new 2.fq").unlink()
     assert user("results").count("stale: reads/new 2.fq has changed") == 1
+
+
+@pytest.mark.process
+def test_the_files_of_a_removed_sample_do_not_count_as_code(user, folder):
+    # given a pilot that ran beside the files of a sample which joined the sheet later
+    write_project(folder, ["late"])
+    write_project(folder, ["pilot"])
+    (folder / "cluster.toml").write_text(f"[groups.worker]{KEYS}")
+    user("up")
+    write_project(folder, ["pilot", "late"])
+    user("up --stale")
+
+    # when that sample is removed, with a file of its own
+    write_project(folder, ["pilot"])
+    (folder / "reads/late 2.fq").unlink()
+
+    # then the pilot's result holds
+    assert "would run 0 of 1" in user("plan --stale")
+    (line,) = (line for line in user("results").splitlines() if "pilot" in line)
+    assert "stale" not in line
+
+
+@pytest.mark.process
+def test_each_try_gets_copies_of_what_the_links_in_its_folder_lead_to(user, folder):
+    # given a sample's folder of links into an archive, with two that lead in a circle
+    write_files(folder.parent, "raw/1", "raw/2", "raw/3")
+    links = {
+        "a/deep/relative": "../../../raw/1",
+        "a/absolute": folder.parent / "raw/2",
+        "a/lane": "../../lane",
+        "a/up": "..",
+        "a/broken": "../none",
+        "../lane/inner": "../raw/3",
+        "../lane/back": folder / "a",
+    }
+    for path, target in links.items():
+        (folder / path).parent.mkdir(parents=True, exist_ok=True)
+        (folder / path).symlink_to(target)
+    (folder / "job.sh").write_text(
+        "set -e; set -- a/deep/relative a/absolute a/lane/inner\n"
+        'cat "$@" > out; echo spoiled | tee "$@"; ! mkdir tried'
+    )
+    keys = "matrix.f = ['a']\nrow_files = ['f']\ncopy = '.'\noutputs = ['out']\nretries = 1"
+    (folder / "cluster.toml").write_text(f"[groups.worker]\ncommand = 'sh job.sh'\n{keys}")
+
+    # when the first try overwrites the files, and fails
+    user("up")
+
+    # then the second has read them as they are in the archive
+    assert (folder / "outputs/worker-0/out").read_text() == "raw/1raw/2raw/3"
+    assert (folder.parent / "raw/2").read_text() == "raw/2"
+
+
+@pytest.mark.parametrize(("base", "cell"), [("", "link/../a"), ("/link", "../a")])
+def test_two_dots_after_a_link_lead_where_they_do_in_a_shell(tmp_path, base, cell):
+    write_files(tmp_path, "a", "far/a", "far/inner/b")
+    (tmp_path / "link").symlink_to("far/inner")
+
+    source = source_of(RowFiles(("f",), f"{tmp_path}{base}"), cell)
+
+    assert source == f"{tmp_path}/far/a"
 
 
 @pytest.mark.server
