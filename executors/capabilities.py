@@ -115,6 +115,10 @@ class Capabilities(Struct, frozen=True):
     The method takes a callback, which later gets (attempt, stream, line number, text) for each
     line.
     """
+    why_never_starts_unwatched: Callable[[RunNodeGroupSpec], str] | None = None
+    """The provider's optional method that answers for the groups which `why_never_starts` skips,
+    if the reconciler may leave before the cause shows.
+    """
     why_never_starts: Callable[[RunNodeGroupSpec], str] | None = None
     """The provider's optional method that asks its scheduler whether a group could ever get
     machines.  It returns the cause and the remedy if not, and otherwise "".  It may skip a group
@@ -146,6 +150,7 @@ class Capabilities(Struct, frozen=True):
             first_offers=getattr(provider, "first_offers", None),
             send_unread_to=getattr(provider, "send_unread_to", None),
             why_never_starts=getattr(provider, "why_never_starts", None),
+            why_never_starts_unwatched=getattr(provider, "why_never_starts_unwatched", None),
             withdraw_start=getattr(provider, "withdraw_start", None),
             lacks_shared_disk=bool(getattr(provider, "lacks_shared_disk", False)),
             links_inputs=bool(getattr(provider, "links_inputs", False)),

@@ -19,7 +19,9 @@ def check_start(shape: ClusterShape, providers: Sequence[Provider], stored: Stor
     """Raise RequestRefused if a group that has work left could never get a machine."""
     resting = stored.resting if stored else ()
     done = Counter(group_of(job.node) for job in resting if job.life and job.life.has_succeeded)
-    _check((group for group in shape.groups if group.count > done[group.group_id]), providers)
+    unfinished = [group for group in shape.groups if group.count > done[group.group_id]]
+    _check(unfinished, providers)
+    _check_any_starts([group for group in unfinished if not group.after], providers)
 
 
 def check_change(new: ClusterShape, running: ClusterShape, providers: Sequence[Provider]) -> None:
@@ -27,6 +29,19 @@ def check_change(new: ClusterShape, running: ClusterShape, providers: Sequence[P
     before = {group.group_id: group.shape for group in running.groups}
     changed = (group for group in new.groups if group.shape != before.get(group.group_id))
     _check((group for group in changed if group.count), providers)
+
+
+def _check_any_starts(first: Sequence[RunNodeGroupSpec], providers: Sequence[Provider]) -> None:
+    """Refuse a start in which no first step could get a machine, as a watching reconciler would."""
+    checks = by_kind(providers, lambda can: can.why_never_starts_unwatched)
+    refusal = ""
+    for group in first:
+        why = checks[group.provider](group) if group.provider in checks else ""
+        if not why:
+            return
+        refusal = f"group {group.group_id} would get no machine: {why}"
+    if refusal:
+        raise RequestRefused(refusal)
 
 
 def _check(groups: Iterable[RunNodeGroupSpec], providers: Sequence[Provider]) -> None:

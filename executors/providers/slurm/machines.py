@@ -485,11 +485,15 @@ class SlurmProvider(MachinesProvider):
         """Return why the group's jobs would never start, or "" if they may.
 
         A group without `after` submits at once, and the next listing shows a limit that it exceeds.
-        So it is checked only if the user or this reconciler may have left before that listing.
+        So it is checked only if the user may have left before that listing.
         """
-        if group.after or self.is_pass or self._lists_seldom:
+        if group.after or self._lists_seldom:
             return self._why_never(group)
         return ""
+
+    def why_never_starts_unwatched(self, group: RunNodeGroupSpec) -> str:
+        """Return why a first step would never start, if a pass may leave before that listing."""
+        return self._why_never(group) if self.is_pass and not self._lists_seldom else ""
 
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
         """Run the `doctor` checks, and apply the nodes' own rule to a writable `state_dir`."""

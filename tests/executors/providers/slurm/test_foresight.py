@@ -111,3 +111,10 @@ def test_a_first_step_is_checked_only_if_listings_are_slow_or_slurm_runs_the_rec
     assert "group a would get no machine" in refusal(site, first='time = "5h"', poll_interval=120)
     assert not refusal(site, first='time = "5h"', poll_interval=10)
     assert "group a would get no machine" in refusal(site, first='time = "5h"', is_pass=True)
+
+
+def test_passes_begin_if_another_first_step_can_run(refusal):
+    site = {"squeue": "in|p|lab|normal|5:00:00", "format=DefaultQOS,QOS": "|lift,normal"}
+    other = '[groups.c]\nprovider = "slurm"\ncommand = "true"\nrestart = "never"'
+
+    assert not refusal(site, first=f'time = "5h"\n{other}', is_pass=True)
