@@ -164,6 +164,8 @@ class Machine(Struct, frozen=True):
     """Whether the scheduler counts the ended machine as failed for lack of memory."""
     unfit_host: str = ""
     """The host to blame if the ended machine never began its command, as one that lacks Python."""
+    was_taken: bool = False
+    """Whether the scheduler has preempted or requeued the ended machine."""
 
 
 class Pace(Struct, frozen=True):

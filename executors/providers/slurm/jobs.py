@@ -204,7 +204,8 @@ class Job(NamedTuple):
         machine = partial(Machine, self.id, self.name, self.tags)
         if cause := self._cause():
             lacked_memory = self.state == "OUT_OF_MEMORY" or self.reason_code == "OutOfMemory"
-            machine = partial(machine, lacked_memory=lacked_memory)
+            was_taken = self.preempted_at.isdecimal() or self.was_requeued
+            machine = partial(machine, lacked_memory=lacked_memory, was_taken=was_taken)
             host = self.host if self.start.isdecimal() and self.host != "n/a" else ""
             over, code = self.is_over, self.own_code
             if self.note or code in _UNFIT or self.reason_code == "JobLaunchFailure":

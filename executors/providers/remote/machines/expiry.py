@@ -203,14 +203,17 @@ class Expiry:
 
 
 def _was_given_back(end: LifeEnd, listed: Machine | None) -> bool:
-    """Return whether a machine has ended because of a command's own failure, and not by a signal.
+    """Return whether a machine has ended because of a command's own failure, and was not taken.
 
     A gang's machines share one exit code.  Without a listing, only the command's is known.
     """
     if end.is_last or end.cause is EndCause.LOST:
         return False
-    code = listed.exit_code if listed else end.exit_code
-    return code is not None and code not in {TERMINATED, KILLED}
+    if listed is None:
+        return end.exit_code not in {None, TERMINATED, KILLED}
+    if listed.was_taken:
+        return False
+    return listed.lacked_memory or listed.exit_code not in {None, TERMINATED}
 
 
 def _last_words(record: LeaseRecord) -> tuple[LifeEnd, bool] | None:
