@@ -9,7 +9,7 @@ _EXIT = lazy_pattern(
 """Matches the report of an exit whose quoted line is longer than a reference to it would be.  The
 host is no part of the cause.
 """
-_ANY_EXIT = lazy_pattern(r"(exited with code [1-9].*?)(?: \((?:on|restart) [^()]*\))*$")
+_ANY_EXIT = lazy_pattern(r"(exited with code \d.*?)(?: \((?:on|restart) [^()]*\))*$")
 REMEMBERED_MAX = 1000
 REFERENCES_MAX = 20
 """Limits how often a repeated error is shortened to "same as NODE".
