@@ -483,7 +483,7 @@ def test_a_job_whose_secrets_can_no_longer_be_read_is_recorded_without_them(user
 
 def test_results_names_the_records_of_a_newer_release_if_it_can_read_no_others(user):
     Path("outputs/.results").mkdir(parents=True)
-    Path("outputs/.results/20260101T000000Z-1.jsonl").write_text('{"version":3}\n')
+    Path("outputs/.results/20260101T000000Z-1.jsonl").write_text('{"version":99}\n')
     write_jobs(user, SCORES, KEYS)
 
     for verb in "results", "status", "wait", "logs":

@@ -6,6 +6,7 @@ import signal
 import socket
 import subprocess
 import sys
+from contextlib import suppress
 
 import pytest
 
@@ -179,7 +180,8 @@ def test_no_ssh_outlives_a_killed_reconciler(lab):
         try:
             await_commands([running, frozen], [1, 1])
             for pid in descendants(frozen.sshd.pid):
-                os.kill(pid, signal.SIGSTOP)
+                with suppress(ProcessLookupError):  # A short helper of the start may have ended.
+                    os.kill(pid, signal.SIGSTOP)
             children = descendants(up.pid)
             assert [read(pid, "comm") for pid in children].count(b"ssh\n") == 3
         finally:
