@@ -18,7 +18,6 @@ from cluster_reconciler.executors import fingerprints, matrix_files
 from cluster_reconciler.executors.copied_files import raise_if_set
 from cluster_reconciler.executors.listings import Listing
 from cluster_reconciler.executors.node.trees.listing import version_of
-from cluster_reconciler.executors.row_files import source_of
 from cluster_reconciler.executors.synced import write_whole
 from cluster_reconciler.messages.matrix import MatrixFiles
 from cluster_reconciler.messages.records import STAMPED
@@ -291,8 +290,10 @@ def _own_paths(source: InputFiles) -> Iterator[tuple[str, str]]:
     if source.matched:
         yield from _matches(source.matched, source.value)
     if source.named:
+        from cluster_reconciler.executors import row_files  # noqa: PLC0415
+
         for cell in source.cells:
-            full_path = source_of(source.named, cell)
+            full_path = row_files.source_of(source.named, cell)
             if os.path.isdir(full_path):
                 for path, inner in _walk(os.path.realpath(full_path), ""):
                     yield os.path.join(cell, path), inner

@@ -10,7 +10,6 @@ from collections.abc import Iterator, Mapping
 from functools import cache
 from threading import Event
 
-from cluster_reconciler.executors import row_files
 from cluster_reconciler.executors.matrix_files import left_out_for
 from cluster_reconciler.executors.node.globs import parts_of
 from cluster_reconciler.executors.node.trees.listing import Entry, Lister
@@ -176,6 +175,8 @@ def _sources_of_rows(group: RunNodeGroupSpec, shape: ClusterShape) -> Iterator[s
         if copy and other.boot.matrix_files:
             yield from left_out_for(copy, other.boot.matrix_files)
         if copy and (files := other.boot.row_files):
+            from cluster_reconciler.executors import row_files  # noqa: PLC0415
+
             # The files of a removed row may still be there, and have not turned into code.
             rows = *shape.rows.get(other.group_id, ()), *other.matrix
             yield from row_files.left_out_for(copy, files, rows)

@@ -241,9 +241,12 @@ def gaps_of(
             unread.add(path)
     # Settings that Git ignores are mostly those that a job has saved beside its results.
     unread.update(path for path in ignored if is_gap(path, _SOURCE_SUFFIXES))
-    absent = (path for path in _tracked(real, ()) if path not in listing)
-    unread.update(f"{path}/" for path in absent if os.path.exists(f"{real}/{path}/.git"))
-    return CodeGaps(_printable(unread))
+    return CodeGaps(_printable(unread | _unlisted_submodules(real, listing)))
+
+
+def _unlisted_submodules(folder: str, listing: Listing) -> set[str]:
+    absent = (path for path in _tracked(folder, ()) if path not in listing)
+    return {f"{path}/" for path in absent if os.path.exists(f"{folder}/{path}/.git")}
 
 
 def _printable(paths: Iterable[str]) -> tuple[str, ...]:

@@ -168,6 +168,11 @@ class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no ha
         return self.lifecycle.matrix_files if self.lifecycle else None
 
     @property
+    def matrix_table(self) -> str:
+        """Return the path of the table that the `matrix` was read from, or "" if there is none."""
+        return self.lifecycle.matrix_table if self.lifecycle else ""
+
+    @property
     def row_files(self) -> RowFiles | None:
         """Return which values of a task name files of its own, if any do."""
         if self.lifecycle is None or not self.lifecycle.row_files:

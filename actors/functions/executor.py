@@ -15,7 +15,7 @@ from datetime import timedelta
 from importlib.util import find_spec
 from itertools import islice
 from types import TracebackType
-from typing import Any, Literal, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar
 
 from cluster_reconciler.actors.control.api.reports import Quote
 from cluster_reconciler.actors.control.errors import ControlError
@@ -26,6 +26,9 @@ from cluster_reconciler.actors.start.background import refuse_wrong_types
 from cluster_reconciler.actors.system.text import counted
 from cluster_reconciler.executors.durations import duration, parse_duration
 from cluster_reconciler.messages import Budget
+
+if TYPE_CHECKING:
+    from cluster_reconciler.actors.functions.call_run import CallRun
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -74,9 +77,7 @@ class ClusterExecutor(Executor):
             ShapeFileError: a key has a fault.
             ControlError: the start was refused.
         """
-        if not find_spec("cloudpickle"):
-            cause = "ClusterExecutor needs cloudpickle"
-            raise ModuleNotFoundError(f"{cause}; install it, or the extra `functions`")
+        _require_cloudpickle()
         # `from cluster_reconciler import *` must work without that extra.
         from cluster_reconciler.actors.functions import call_run, calls  # noqa: PLC0415
 
@@ -104,8 +105,7 @@ class ClusterExecutor(Executor):
         self._folder, self._trust, self._resumes = own.files.path, trust, resume
         self._equal_calls: Counter[str] = Counter()
         try:
-            earlier = {job.values.get("call", "") for job in own.found}.union(own.earlier_calls)
-            self._packer = calls.Packer(own.copy, own.surroundings, earlier)
+            self._packer = calls.Packer(own.copy, own.surroundings, _earlier_calls(own))
             self._packing = threading.Lock()
             self._follower = Follower(own, start_s)
         except BaseException:
@@ -214,6 +214,17 @@ class ClusterExecutor(Executor):
         if self._follower in _followers:
             _close(self._follower, error)
             _join(self._follower)
+
+
+def _require_cloudpickle() -> None:
+    if not find_spec("cloudpickle"):
+        cause = "ClusterExecutor needs cloudpickle"
+        raise ModuleNotFoundError(f"{cause}; install it, or the extra `functions`")
+
+
+def _earlier_calls(own: "CallRun") -> set[str]:
+    """Return the ids of the calls that earlier starts have recorded, or have left in the run."""
+    return {job.values.get("call", "") for job in own.found}.union(own.earlier_calls)
 
 
 def _start_seconds(given: timedelta | float | str) -> float:

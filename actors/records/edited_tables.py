@@ -41,18 +41,13 @@ class TableEdit(Struct, frozen=True):
         )
 
 
-def table_of(group: RunNodeGroupSpec) -> str:
-    """Return the path of the table that the group's `matrix` was read from, or "" if none."""
-    return group.boot.lifecycle.matrix_table if group.boot.lifecycle else ""
-
-
 def table_edit(group: RunNodeGroupSpec, tasks: Iterable[TaskKey], rows: Rows) -> TableEdit:
     """Compare the `tasks` that a run has of this group with the present `rows` of its table."""
     old = frozenset(tasks)
     new = {task_key(group.group_id, "", row): row for row in rows}
     return TableEdit(
         group.group_id,
-        printable(os.path.basename(table_of(group))),
+        printable(os.path.basename(group.boot.matrix_table)),
         # The rows that a program has added were never in the table.
         removed=frozenset() if group.open_matrix else old.difference(new),
         added=tuple(row for task, row in new.items() if task not in old),

@@ -36,7 +36,6 @@ from cluster_reconciler.actors.runtime.monitors.notices import ProviderNotices
 from cluster_reconciler.actors.runtime.monitors.provider_faults import ProviderFaults
 from cluster_reconciler.actors.runtime.monitors.spend import RunSpending
 from cluster_reconciler.actors.runtime.monitors.usage import RunUsage
-from cluster_reconciler.actors.runtime.monitors.withdrawals import Withdrawals
 from cluster_reconciler.actors.runtime.provenance import Provenance
 from cluster_reconciler.actors.runtime.receiver import EventDelivery, Receiver
 from cluster_reconciler.actors.runtime.snapshots import with_left_out
@@ -91,6 +90,9 @@ from cluster_reconciler.messages import (
     SwactorJoined,
 )
 from cluster_reconciler.messages.ids import identity_in
+
+if TYPE_CHECKING:
+    from cluster_reconciler.actors.runtime.monitors.withdrawals import Withdrawals
 
 if TYPE_CHECKING:  # Most runs write no trace.
     from cluster_reconciler.actors.trace.writer import TraceWriter
@@ -201,7 +203,7 @@ class Assembly:
         )
         self._writer = self._resume(resumed, now) if resumed else None
         self._ends = JobEnds(self.driver)
-        self._withdrawals = Withdrawals(self.driver, providers)
+        self._withdrawals = _withdrawals_for(self.driver, providers)
         self.host.connect(self.actor, self.driver, self._executors, self._trace)
         self._lock, self._closed = threading.Lock(), threading.Event()
         self._warnings: dict[str, str] = {
@@ -441,7 +443,8 @@ class Assembly:
         for event in self._ends.look() + self.host.held:
             self._results.put(event, size=0)
         self.host.held.clear()
-        self._withdrawals.look(self._ends.halted)
+        if self._withdrawals:
+            self._withdrawals.look(self._ends.halted)
         self._faults.look(self.driver.state.nodes, self.driver.touched)
         self.copies.look(self.driver.touched)
         self._spending.note_lag(self._wall.lag)
@@ -704,3 +707,12 @@ def _close_within(provider: Provider, timeout: timedelta) -> None:
     if thread.is_alive():
         seconds = f"{timeout.total_seconds():.2g} s"
         logger.warning("provider {} has not closed within {}: left alone", provider.kind, seconds)
+
+
+def _withdrawals_for(driver: Driver, providers: Sequence[Provider]) -> "Withdrawals | None":
+    """Return the monitor that takes back queued jobs, if one of the providers has a queue."""
+    if not by_kind(providers, lambda can: can.withdraw_start):
+        return None
+    from cluster_reconciler.actors.runtime.monitors import withdrawals  # noqa: PLC0415
+
+    return withdrawals.Withdrawals(driver, providers)

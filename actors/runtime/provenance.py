@@ -25,7 +25,7 @@ from cluster_reconciler.actors.store.file import RunStore, StoreRefused
 from cluster_reconciler.decider import ClusterState, JobResult, Life, ManagedNode
 from cluster_reconciler.decider.lives.presumed import presumed_jobs
 from cluster_reconciler.decider.state import copies_folder, life_of, lifecycle_of
-from cluster_reconciler.executors import code, matrix_files, origins, row_files
+from cluster_reconciler.executors import code, matrix_files, origins
 from cluster_reconciler.executors.checkpoints import COPY_NAME
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.operations.checked_provider import CallFailed
@@ -468,6 +468,8 @@ def _with_own_files(node: ManagedNode, asked: LifeSpec) -> LifeSpec:
     try:
         own = matrix_files.own_inputs(node.record.desired)
         if named := node.record.desired.boot.row_files:
+            from cluster_reconciler.executors import row_files  # noqa: PLC0415
+
             own = row_files.with_files_of(named, node.record.desired.values, own)
     except OSError as error:
         reason = f"its files cannot be listed: {error}; put them back, or use `apply`"

@@ -17,7 +17,6 @@ from cluster_reconciler.actors.control.api.short_status import AlikeTasks, Short
 from cluster_reconciler.actors.control.api.stale_jobs import with_verdict
 from cluster_reconciler.actors.control.run_dir.moved_outputs import current_outputs_folder
 from cluster_reconciler.actors.records.contents import Checker, is_untouched
-from cluster_reconciler.actors.records.edited_tables import TableEdit, table_edit, table_of
 from cluster_reconciler.actors.records.judge import FreshnessJudge, notices_of, sources_by_group
 from cluster_reconciler.actors.records.reader import condition_in, read
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
@@ -29,6 +28,9 @@ from cluster_reconciler.messages.freshness import Assessment, Wanted, assess, wa
 from cluster_reconciler.messages.matrix import Rows
 from cluster_reconciler.messages.records import Condition, JobRecord, TaskKey, task_key
 from cluster_reconciler.messages.verdicts import Stale, Verdict
+
+if TYPE_CHECKING:
+    from cluster_reconciler.actors.records.edited_tables import TableEdit
 
 if TYPE_CHECKING:  # The command `up -d` needs this module, but no runtime.
     from cluster_reconciler.actors.runtime.cluster import RunningCluster
@@ -106,15 +108,19 @@ def judged(
     return with_assessment(status, assessment)
 
 
-def _table_edits(shape: ClusterShape) -> Iterator[TableEdit]:
+def _table_edits(shape: ClusterShape) -> Iterator["TableEdit"]:
     """Yield how each readable table of a `matrix` has been edited since it was applied."""
-    for group in filter(table_of, shape.groups):
+    for group in shape.groups:
+        if not (table := group.boot.matrix_table):
+            continue
+        from cluster_reconciler.actors.records import edited_tables  # noqa: PLC0415
+
         with suppress(OSError):
-            facts = os.stat(table_of(group))
-            rows = _rows_in(table_of(group), (facts.st_ino, facts.st_size, facts.st_ctime_ns))
+            facts = os.stat(table)
+            rows = _rows_in(table, (facts.st_ino, facts.st_size, facts.st_ctime_ns))
             if rows and rows != group.matrix:
                 tasks = (task_key(group.group_id, "", row) for row in group.matrix)
-                yield table_edit(group, tasks, rows)
+                yield edited_tables.table_edit(group, tasks, rows)
 
 
 @lru_cache(maxsize=4)

@@ -21,7 +21,6 @@ from cluster_reconciler.actors.control.run_dir.recorded import kept_logs, record
 from cluster_reconciler.actors.control.run_dir.results import with_accounts
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles
 from cluster_reconciler.actors.logs.scalars import Printed
-from cluster_reconciler.actors.records.edited_tables import table_edit, table_of
 from cluster_reconciler.actors.records.groups import sources_in, with_former_rows
 from cluster_reconciler.actors.records.judge import FreshnessJudge, notices_of, sources_by_group
 from cluster_reconciler.actors.records.live import NOT_FETCHED
@@ -87,9 +86,11 @@ class StartJudge:
         if is_last:
             notices = notices_of(assessment)
             for group in shape.groups if shape else ():
-                if group.group_id not in wanted or not table_of(group):
+                if group.group_id not in wanted or not group.boot.matrix_table:
                     continue
-                edit = table_edit(group, wanted[group.group_id].tasks, group.matrix)
+                from cluster_reconciler.actors.records import edited_tables  # noqa: PLC0415
+
+                edit = edited_tables.table_edit(group, wanted[group.group_id].tasks, group.matrix)
                 verdicts |= edit.outdated(verdicts)
                 if edit.added:
                     notices.append(edit.notice())

@@ -12,7 +12,6 @@ from cluster_reconciler.actors.system.text import counted, size_text
 from cluster_reconciler.executors import copied_files, matrix_files, named_inputs
 from cluster_reconciler.executors.named_inputs import left_out_of
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.row_files import source_of
 from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec
 from cluster_reconciler.messages.conflicts import lifecycle_of
 from cluster_reconciler.messages.matrix import MatrixFiles, Rows
@@ -81,8 +80,10 @@ def _sources(
 
 
 def _of_rows(files: RowFiles, rows: Rows) -> Iterator[str]:
+    from cluster_reconciler.executors import row_files  # noqa: PLC0415
+
     for cell in files.cells_in(rows):
-        yield from _of_input(source_of(files, cell))
+        yield from _of_input(row_files.source_of(files, cell))
 
 
 def _of_tasks(files: MatrixFiles) -> Iterator[str]:

@@ -17,7 +17,7 @@ from cluster_reconciler.executors.text import some
 
 _LINE_MAX = 8192
 """A longer command is not checked, because some of the expressions take quadratic time."""
-_PIECE = r"""(?s:\\.|'[^']*+'|"(?:\\.|[^"\\])*+"|[^\s'"\\;|&]++)"""
+_PIECE = r"""(?s:\\.|'[^']*+'|"(?>(?:\\.|[^"\\])*)"|[^\s'"\\;|&]++)"""
 """Matches a part of a word that is quoted in one way."""
 _USE = r"\$\{?(\w+)"
 _SETS_ANY = r"(?:^|[\n;&|({]|\bthen\b|\bdo\b)\s*(?:\.|source|eval)\s"

@@ -11,7 +11,6 @@ from cluster_reconciler.actors.shapes.checks.jobs import judge_jobs
 from cluster_reconciler.actors.shapes.checks.kinds import judge_kind_keys, judge_providers
 from cluster_reconciler.actors.shapes.checks.launchers import judge_launcher
 from cluster_reconciler.actors.shapes.checks.matrix import judge_matrix
-from cluster_reconciler.actors.shapes.checks.matrix_command import judge_matrix_command
 from cluster_reconciler.actors.shapes.checks.notify import judge_notify
 from cluster_reconciler.actors.shapes.checks.ready import judge_readiness
 from cluster_reconciler.actors.shapes.checks.shell import judge_shell
@@ -78,7 +77,10 @@ def judge_groups(document: Document, checked: Checked) -> None:
         judge_matrix(document, path, group)
         if document.advises:
             judge_hidden_failures(document, path, group)
-            judge_matrix_command(document, path, group)
+            if group.matrix:
+                from cluster_reconciler.actors.shapes.checks import matrix_command  # noqa: PLC0415
+
+                matrix_command.judge_matrix_command(document, path, group)
             judge_launcher(document, path, group)
     if document.advises:
         judge_imports(document, checked)

@@ -93,7 +93,7 @@ def test_a_variable_that_another_key_sets_gets_no_notice(keys, monkeypatch):
         ("HOME,AWAY\nLeeds,York", ["HOME replaces"]),
         ("id,n\na,1\n#b,2", ["line 3 begins with #"]),
         ("id\n# controls\na", ["line 2 begins with #"]),
-        ("PATH,HOME\n/opt/new/bin:/bin,/tmp/a", []),
+        ("PATH,HOME\n/opt/new/bin:/bin,/opt/a", []),
         ("tag\n#cats\n#dogs", []),
         ("colour\nred\n#00ff00", []),
     ],
