@@ -23,6 +23,7 @@ from msgspec import Struct
 from cluster_reconciler.executors.patterns import lazy_pattern
 
 PROJECT, LOCK = "pyproject.toml", "uv.lock"
+CONDA_SUFFIXES = ".yml", ".yaml"
 BYTES_MAX = 8 * 1024 * 1024
 """The size limit of all files together.  They travel in one message of at most 16 MiB."""
 FILES_MAX = 500
@@ -49,6 +50,9 @@ _INSTALLS = lazy_pattern(
 )
 _VARIABLE = lazy_pattern(r"://[^\s/]*@|\$\{(\w+)\}")
 """Matches the login of a URL, which is skipped, or a variable."""
+_CHANNEL_TOKEN = lazy_pattern(r"://[^\s/]+/t/([\w-]+)/")
+_CHANNEL_VARIABLE = lazy_pattern(r"://[^\s/]*@|/t/[^/]+/|\$\{?(\w+)")
+"""Matches the login or token of a conda channel, which is skipped, or a variable."""
 _OWN_CODE = (
     'remove it, and send your own code with `copy`; if that is in src/, set env.PYTHONPATH = "src"'
 )
@@ -95,6 +99,8 @@ def read(path: str) -> Packed:
     try:
         if path.endswith(".toml"):
             reader.add_project()
+        elif path.endswith(CONDA_SUFFIXES):
+            reader.add_conda()
         else:
             reader.add_requirements(path, os.path.basename(path))
     except OSError as error:
@@ -175,8 +181,34 @@ class _Reader:
     def add_requirements(self, path: str, name: str) -> None:
         """Add a requirements file, and everything local that it refers to."""
         self._names[os.path.realpath(path)] = name
+        self._add_lines(self._text(path), path, name)
+
+    def add_conda(self) -> None:
+        """Add an `environment.yml` as JSON, which a node can read without a library.
+
+        Its section `pip` becomes a requirements file, whose name the JSON has under that key.
+        """
+        from cluster_reconciler.executors import conda_file  # noqa: PLC0415  # imports PyYAML
+
+        text = self._text(self._top)
+        self.hash.update(b"conda")  # Under another suffix, the same text means something else.
+        try:
+            file = conda_file.parse(text)
+        except conda_file.InvalidCondaFile as invalid:
+            raise UnusableRequirements(*invalid.args) from None
+        self.passwords += _CHANNEL_TOKEN.findall(text)
+        for channel in file.channels:
+            self.variables.update(filter(None, _CHANNEL_VARIABLE.findall(channel)))
+        pip = "pip.txt" if file.pip else ""
+        wanted = {**msgspec.structs.asdict(file), "pip": pip}
+        self.files[os.path.basename(self._top)] = msgspec.json.encode(wanted)
+        if pip:
+            self._add_lines("\n".join(file.pip), self._top, pip)
+
+    def _add_lines(self, text: str, path: str, name: str) -> None:
+        """Add the requirements `text`, which is from the file `path`."""
         # Comments go first, since a backslash at the end of one must not swallow the next line.
-        lines = [re.sub(r"(^|\s+)#.*", "", line) for line in self._text(path).splitlines()]
+        lines = [re.sub(r"(^|\s+)#.*", "", line) for line in text.splitlines()]
         lines = "".join(f"{line}\n" for line in lines).replace("\\\n", "").splitlines()
         self.variables.update(name for line in lines for name in _VARIABLE.findall(line) if name)
         self.files[name] = "".join(f"{self._line(line, path)}\n" for line in lines).encode()

@@ -1,0 +1,72 @@
+"""What nodes get of an `environment.yml`, and which files are refused."""
+
+import base64
+import json
+import zlib
+
+import msgspec
+import pytest
+
+from cluster_reconciler.executors import requirements
+
+EXPORTED = """\
+name: paper
+channels:
+  - https://conda.example.org/t/ab-12-secret/lab
+  - https://conda.example.org/t/${TOKEN}/$TEAM
+dependencies:
+  - python=3.10.4=h12debd9_0  # as on the laptop
+  - conda-forge::numpy >=1.2
+  -
+  - pip:
+    - -r file:more.txt
+    - lib @ git+https://example.org/lib@abc#egg=lib
+variables:
+  RELEASE: 3.10
+prefix: C:\\Users\\me\\envs\\paper
+"""
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_an_exported_file_reaches_the_nodes_without_its_name_and_prefix(tmp_path, encoding):
+    (tmp_path / "env.yaml").write_text(EXPORTED, encoding, newline="\r\n")
+    (tmp_path / "more.txt").write_text("tiny\n")
+
+    packed = requirements.read(str(tmp_path / "env.yaml"))
+
+    data = zlib.decompress(base64.b64decode(packed.data))
+    files = msgspec.json.decode(data, type=dict[str, bytes])
+    assert json.loads(files.pop("env.yaml")) == {
+        "channels": [line[4:] for line in EXPORTED.splitlines()[2:4]],
+        "dependencies": ["python=3.10.4=h12debd9_0", "conda-forge::numpy >=1.2"],
+        "pip": "pip.txt",
+        "variables": {"RELEASE": "3.10"},
+    }
+    assert files == {
+        "pip.txt": b"-r ./0-more.txt\nlib @ git+https://example.org/lib@abc#egg=lib\n",
+        "0-more.txt": b"tiny\n",
+    }
+    assert (packed.passwords, packed.variables) == (("ab-12-secret",), ("TEAM",))
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("", "no `dependencies`"),
+        ("numpy==2\n", "not of the form"),
+        ("dependencies:\n\t- a", "line 2 is not valid YAML"),
+        ("dependencies: a", "not a list"),
+        ("dependencies:\n- pip\n  - a", "line 2, the entry is not a conda package"),
+        ("dependencies:\n- python: 3.9", "only `pip` may have a colon"),
+        ("dependencies:\n- pip:\n  - -e .", "`-e .`"),
+        ("dependencies: [a]\ndependencies: [b]", "second time"),
+        ("dependencies: [a]\npip: [b]", "outside `dependencies`"),
+        ("dependencies: [a]\nchannels: [./mine]", "nodes do not get"),
+        ("dependencies: [a]\nvariables: {a b: c}", "cannot name a variable"),
+    ],
+)
+def test_a_file_that_cannot_be_built_as_it_was_meant_is_refused(tmp_path, text, cause):
+    (tmp_path / "environment.yml").write_text(text)
+
+    with pytest.raises(requirements.UnusableRequirements, match=cause):
+        requirements.read(str(tmp_path / "environment.yml"))
