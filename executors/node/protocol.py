@@ -81,7 +81,7 @@ class Setup(TypedDict):
 
 
 class Environment(TypedDict):
-    """The Python environment of a group's `requirements`.  See `environment.py`."""
+    """The Python environment of a group's `requirements`.  See `environments/main.py`."""
 
     digest: str
     name: str
@@ -91,7 +91,7 @@ class Environment(TypedDict):
     variables: list[str]
     """The variables that the files name.  Other values of them need another environment."""
     program: str
-    """The source text of `environment.py`."""
+    """The package `environments`, as the text of one script."""
     python: str
     state_dir: str
     """The state directory that keeps it, or "" for the one two levels above the node's folder."""

@@ -10,6 +10,7 @@ import marshal
 import shlex
 import sys
 import zlib
+from binascii import b2a_base64
 from functools import cache
 from importlib.abc import InspectLoader
 from importlib.resources import files
@@ -137,6 +138,22 @@ module.main()
 It disables garbage collection, which would take an eighth of the startup time.  It reads into one
 buffer, because `srun` delivers input in pieces of 1 kB.
 """
+_SCRIPT = """
+import binascii, marshal, sys, zlib
+sources = marshal.loads(zlib.decompress(binascii.a2b_base64({data!r})))
+class Importer:
+    def find_spec(self, name, *_):
+        if name in sources or "{package}.".startswith(name + "."):
+            return type(sys.__spec__)(name, self, is_package=name not in sources)
+    def create_module(self, spec):
+        return None
+    def exec_module(self, module):
+        exec(compile(sources.get(module.__name__, ""), module.__name__, "exec"), vars(module))
+sys.meta_path.insert(0, Importer())
+from {package}.main import main
+main(*sys.argv[1:])
+"""
+"""A script that holds a package.  Unlike `_LOADER`, it compiles only what is imported."""
 
 
 def in_new_python(source: str) -> str:
@@ -219,6 +236,21 @@ def relay_program() -> bytes:
     connection.
     """
     return _packed(("batch.relay",), compiled=False)
+
+
+@cache
+def environment_program() -> str:
+    """Return the script that finds or builds the environment of `requirements`.
+
+    Keepers of earlier releases run it too, so it must stay a text, with the same arguments.
+    """
+    package = f"{PACKAGE}.environments"
+    names = sorted(file.name for file in files(PACKAGE).joinpath("environments").iterdir())
+    modules = (name[:-3] for name in names if name.endswith(".py") and name != "__init__.py")
+    sources = {f"{package}.{module}": source_of(f"environments.{module}") for module in modules}
+    return _SCRIPT.format(
+        package=package, data=b2a_base64(zlib.compress(marshal.dumps(sources, 2)))
+    )
 
 
 def program_with_trees(*modules: ModuleType) -> bytes:

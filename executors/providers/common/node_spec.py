@@ -15,7 +15,7 @@ from cluster_reconciler.executors import requirements
 from cluster_reconciler.executors.durations import parse_text
 from cluster_reconciler.executors.node.protocol import Life, Ready, Spec
 from cluster_reconciler.executors.provider import BootstrapContext, ProviderError
-from cluster_reconciler.executors.providers.common.keeper_program import source_of
+from cluster_reconciler.executors.providers.common.keeper_program import environment_program
 from cluster_reconciler.executors.providers.digest import life_digest
 from cluster_reconciler.executors.redaction.secret_references import parts_to_hide
 from cluster_reconciler.executors.redaction.secret_words import secrets_of
@@ -148,7 +148,7 @@ def _add_environment(spec: Spec, lifecycle: Lifecycle) -> None:
         "name": packed.name if packed else os.path.basename(lifecycle.requirements),
         "files": packed.data if packed else "",  # The host may have the environment already.
         "variables": [*packed.variables] if packed else [],
-        "program": source_of("environment"),
+        "program": environment_program(),
         "python": "python3",
         "state_dir": "",
         "is_private": requirements.installs_packages(lifecycle.setup),

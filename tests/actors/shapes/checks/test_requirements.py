@@ -11,7 +11,9 @@ from cluster_reconciler import ClusterShape, Group, ShapeFileError, load_shape
 from cluster_reconciler.actors.records.groups import portable_digest
 from cluster_reconciler.actors.store.file import Stored, version_of
 from cluster_reconciler.executors import requirements
-from cluster_reconciler.executors.node.environment import BuildFailed, _run, _sync_options
+from cluster_reconciler.executors.node.environments.installer import run
+from cluster_reconciler.executors.node.environments.marker import BuildFailed
+from cluster_reconciler.executors.node.environments.pip_uv import _sync_options
 from tests.kits.wheels import wheel, write_requirements
 
 
@@ -157,7 +159,7 @@ def test_the_error_of_pip_leaves_out_the_versions_that_it_has_ignored(capfd):
     said = "ERROR: Ignored the following yanked versions: 1.0", "ERROR: No matching distribution"
 
     with pytest.raises(BuildFailed, match=f"^{said[1]}$"):
-        _run("sh", "-c", 'printf "%s\\n" "$@"; exit 1', "pip", *said)
+        run("sh", "-c", 'printf "%s\\n" "$@"; exit 1', "pip", *said)
 
     assert capfd.readouterr().out.splitlines() == [*said]
 

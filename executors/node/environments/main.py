@@ -1,0 +1,79 @@
+"""Finds or builds the Python environment of a group's `requirements`.  A keeper runs this package
+as a script, with the node's shell, variables and Python.
+
+    HOME/KEY            a link to the finished environment; nothing else marks it as complete
+    HOME/KEY.HOST.ID    an environment, which is finished only if that link leads to it
+    HOME/KEY.lock       locked during a build
+    HOME/KEY.failed     the error of the last build, without secrets
+
+KEY is the digest of the files and of the Python.  Each build has a folder of its own, so neither
+the installer of a killed build nor a disk whose locks exclude no other host can spoil one.  If a
+job has added or removed a package, the next node builds another.  The old one stays in use.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import zlib
+
+from cluster_reconciler.executors.node.environments.marker import BuildFailed, is_complete
+from cluster_reconciler.executors.node.environments.sites import FRAMEWORKS, installed
+
+# ruff: noqa: PLC0415  # Finding a finished environment must be quick.
+
+
+def main(
+    home: str,
+    digest: str,
+    packed: str,
+    name: str,
+    result: str,
+    flags: str,
+    *hidden: str,
+) -> None:
+    """Write the environment's path to the file `result`, or else exit with the reason.
+
+    `packed` is a file with the requirements, of which `name` is the first.  With "lends" in
+    `flags`, the environment may use this Python's packages.  With "chosen", a project may not ask
+    for another Python.  With "pip", it gets a pip of its own.  The variables `hidden` hold secrets.
+    """
+    lent = installed() if "lends" in flags else {}
+    if not FRAMEWORKS.intersection(lent):
+        lent = {}
+    python = os.path.realpath(sys.executable), sys.version, lent and sys.prefix
+    system = os.uname().machine, _libc(), sorted(lent.items())
+    link = os.path.join(home, f"{digest}-{zlib.crc32(ascii((python, system)).encode()):08x}")
+    try:
+        if not is_complete(link):
+            from cluster_reconciler.executors.node.environments.once import build_once
+
+            os.makedirs(home, 0o700, exist_ok=True)
+            secrets = [os.environ.get(variable, "") for variable in hidden]
+            build_once(link, lambda at: _build(at, packed, name, lent, flags), secrets)
+        with open(result, "wb") as file:
+            file.write(os.fsencode(os.path.realpath(link)))
+    except (BuildFailed, OSError) as error:
+        sys.exit(str(error))
+
+
+def _build(folder: str, packed: str, name: str, lent: dict[str, str], flags: str) -> None:
+    """Make the environment in `folder`, with its report.  Raises BuildFailed."""
+    from cluster_reconciler.executors.node.environments import installer, pip_uv, software
+
+    files = f"{folder}.files"
+    installer.unpack(packed, name, files)
+    installer.say(f"building the Python environment of {name} in {folder}")
+    # What only this group's variables make importable must not count as installed.
+    os.environ.pop("PYTHONPATH", None)
+    os.chdir(files)
+    pip_uv.build(folder, name, lent, flags)
+    requested = pip_uv.requested(installer.files_in(packed), name)
+    software.write_report(folder, installer.python_version(folder), requested)
+
+
+def _libc() -> str | None:
+    try:
+        return os.confstr("CS_GNU_LIBC_VERSION")
+    except (OSError, ValueError):
+        return None

@@ -1,0 +1,94 @@
+"""Lets one node build an environment, while the others wait and then share the outcome."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import re
+import shutil
+import subprocess
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from cluster_reconciler.executors.node.environments.installer import say
+from cluster_reconciler.executors.node.environments.marker import (
+    BUILT_FILE,
+    BuildFailed,
+    is_complete,
+    packages_in,
+)
+
+OTHER_PYTHON = "; name a fitting Python of the host in env.CLUSTER_RECONCILER_PYTHON"
+_LACKS_A_PYTHON = "requires-python", "No interpreter found", "python-build-standalone"
+"""What uv's errors say if a Python does not fit, is not found, or cannot be downloaded."""
+
+
+def build_once(link: str, build: Callable[[str], None], secrets: list[str]) -> None:
+    """Build the environment, unless another node does so first.  Then share its outcome."""
+    failure = Path(f"{link}.failed")
+    earlier_failure = _stamp(f"{link}.failed")
+    prefix = f"{link}.{os.uname().nodename}."
+    with open(f"{link}.lock", "ab") as lock:
+        is_locked = _lock(lock.fileno())
+        if is_complete(link):
+            return
+        if _stamp(f"{link}.failed") not in (None, earlier_failure):
+            raise BuildFailed(failure.read_text("utf-8"))
+        for path in failure.parent.iterdir():
+            if is_locked and str(path).startswith(prefix) and not (path / BUILT_FILE).exists():
+                shutil.rmtree(path, ignore_errors=True)  # A killed build has left it.
+        if os.path.exists(f"{link}/bin/python"):
+            say(f"the packages in {os.path.realpath(link)} have changed since it was built")
+        with suppress(FileNotFoundError):
+            os.unlink(link)  # Its folder was removed or changed.
+        folder = prefix + os.urandom(4).hex()
+        try:
+            build(folder)
+            Path(folder, BUILT_FILE).write_bytes(packages_in(folder))
+            with suppress(OSError):  # After a crash, the link must not lead to empty files.
+                subprocess.run(["sync", "-f", folder], stderr=subprocess.DEVNULL, check=False)
+            with suppress(FileExistsError):
+                os.symlink(os.path.basename(folder), link)
+        except BuildFailed as error:
+            # Without the folder's random name, equal failures read the same.
+            text = str(error).replace(f"{folder}.files/", "").replace(folder, link)
+            text = _masked(text, secrets)
+            if any(words in text for words in _LACKS_A_PYTHON):
+                text += OTHER_PYTHON
+            failure.write_text(text, "utf-8")
+            raise BuildFailed(text) from None
+        finally:
+            shutil.rmtree(f"{folder}.files", ignore_errors=True)
+            if os.path.realpath(link) != os.path.realpath(folder):
+                shutil.rmtree(folder, ignore_errors=True)
+
+
+def _masked(text: str, secrets: list[str]) -> str:
+    """Hide the `secrets`, and the login and query of every URL."""
+    # An installer quotes a URL in its own way, so a token in its path is also looked for alone.
+    tokens = (token for secret in secrets for token in re.findall(r"(?<=/)[\w-]{16,}", secret))
+    for secret in sorted(filter(None, {*secrets, *tokens}), key=len, reverse=True):
+        text = text.replace(secret, "***")
+    text = re.sub(r"://[^\s/]*@", "://***@", text)
+    return re.sub(r"(://[^\s?]*\?)[^\s`'\")]+", r"\1***", text)
+
+
+def _stamp(path: str) -> int | None:
+    try:
+        return os.stat(path).st_mtime_ns
+    except OSError:
+        return None
+
+
+def _lock(descriptor: int) -> bool:
+    """Wait for the lock.  Return False if the disk has no locks."""
+    try:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            say("waiting for another node, which builds the same Python environment")
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+    except OSError:
+        return False
+    return True

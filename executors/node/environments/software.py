@@ -1,0 +1,86 @@
+"""Writes down which Python and packages an environment has.
+
+The report has no login, and no path of a host or build, so equal software gives equal bytes.  This
+module only reads and writes files, and imports nothing of ours, so a keeper can use it too.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from contextlib import suppress
+
+REPORT_FILE = "software.json"
+LENT_FILE = "~of-the-machine.pth"
+"""The file among an environment's packages that names the folders from which it borrows."""
+
+
+def write_report(folder: str, python: str | None, requested: set[str]) -> None:
+    """Write the report of the environment in `folder`.  Raises OSError."""
+    packages = _packages(folder)
+    report = {"python": python, "packages": packages, "requested": sorted(requested & {*packages})}
+    draft = f"{folder}/{REPORT_FILE}.{os.urandom(4).hex()}"  # Several nodes may write at once.
+    with open(draft, "w", encoding="utf-8") as file:
+        json.dump(report, file, sort_keys=True)
+    os.replace(draft, f"{folder}/{REPORT_FILE}")
+
+
+def refresh_report(folder: str) -> None:
+    """Bring the report up to date after a setup has installed packages.  Raises OSError."""
+    with suppress(ValueError):  # An earlier release has built it, and has written none.
+        report = json.loads(_text(f"{folder}/{REPORT_FILE}"))
+        write_report(folder, report["python"], set(report["requested"]))
+
+
+def normalised(name: str) -> str:
+    """Return a package's name as an index spells it."""
+    return re.sub(r"[-_.]+", "-", name).lower()
+
+
+def _packages(folder: str) -> dict[str, str]:
+    """Return the version of each package.  Of two with one name, Python imports the first."""
+    packages: dict[str, str] = {}
+    for site in _import_path(folder):
+        for entry in _entries(site):
+            if entry.endswith((".dist-info", ".egg-info", ".egg")):
+                path = f"{site}/{entry}"
+                places = "/METADATA", "/PKG-INFO", "/EGG-INFO/PKG-INFO", ""
+                metadata = "".join(_text(path + place) for place in places)
+                name = re.search(r"(?m)^Name: *(\S+)", metadata)
+                version = re.search(r"(?m)^Version: *(\S+)", metadata)
+                if name and version:
+                    packages.setdefault(normalised(name[1]), _commit(path) or version[1])
+    return packages
+
+
+def _import_path(folder: str) -> list[str]:
+    """Return the folders with an environment's own packages, and then those that it borrows."""
+    from ast import literal_eval  # noqa: PLC0415  # A keeper must start quickly.
+
+    pythons = (name for name in _entries(f"{folder}/lib") if name.startswith("py"))
+    own = [f"{folder}/lib/{python}/site-packages" for python in pythons]
+    lines = "".join(_text(f"{site}/{LENT_FILE}") for site in own)
+    return own + [literal_eval(path) for path in re.findall(r"addsitedir\((.*)\)", lines)]
+
+
+def _commit(metadata: str) -> str | None:
+    """Return the repository and commit that a package was installed from, if any (PEP 610)."""
+    try:
+        origin = json.loads(_text(f"{metadata}/direct_url.json"))
+        url = re.sub(r"(?<=://)(?!git@)[^/]*@|[?#].*", "", origin["url"])
+        commit = f"{origin['vcs_info']['vcs']}+{url}@{origin['vcs_info']['commit_id']}"
+    except (ValueError, KeyError):
+        return None
+    inside = origin.get("subdirectory")
+    return f"{commit}#subdirectory={inside}" if inside else commit
+
+
+def _entries(folder: str) -> list[str]:
+    return sorted(os.listdir(folder)) if os.path.isdir(folder) else []
+
+
+def _text(path: str) -> str:
+    with suppress(OSError), open(path, encoding="utf-8", errors="replace") as file:
+        return file.read()
+    return ""
