@@ -52,6 +52,8 @@ class Ending(Struct, frozen=True, gc=False, omit_defaults=True):
     """
     expects_progress: bool = False
     """Whether this end uses up a try after all if the next machine cannot get the job's work."""
+    software: str = ""
+    """The digest of the `Software` that the command ran with, or "" if that is unknown."""
 
 
 class Version(Struct, frozen=True, gc=False):

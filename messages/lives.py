@@ -4,6 +4,7 @@ outputs.
 
 from datetime import datetime, timedelta
 from enum import StrEnum, auto
+from hashlib import sha256
 from typing import final
 
 from msgspec import UNSET, Struct, UnsetType
@@ -131,6 +132,24 @@ class EndCause(StrEnum):
     """
 
 
+class Software(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    """The software with which a command ran, as found on its machine.  Empty parts are unknown."""
+
+    python: str | None = None
+    packages: dict[str, str] = {}
+    """The version or commit of each package.  Conda's are given as `conda:NAME`: `VERSION=BUILD`.
+    """
+    requested: tuple[str, ...] = ()
+    """The packages that the user's own file names."""
+    image_id: str = ""
+
+    @property
+    def digest(self) -> str:
+        """Return the name under which the records keep this value.  It must stay the same."""
+        parts = self.python, sorted(self.packages.items()), sorted(self.requested), self.image_id
+        return sha256(ascii(parts).encode()).hexdigest()[:16]
+
+
 class LifeEnd(Struct, frozen=True, gc=False, omit_defaults=True):
     """A provider's report on a node's command that has ended: why it ended, its exit code, and how
     long it ran.
@@ -173,6 +192,8 @@ class LifeEnd(Struct, frozen=True, gc=False, omit_defaults=True):
     """
     was_given_back: bool = False
     """Whether the machine has ended by itself after the command, which is then no preemption."""
+    software: Software | None = None
+    """What the command ran with, for the job's record.  Leave it out unless it is certain."""
 
     @property
     def is_success(self) -> bool:

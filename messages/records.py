@@ -243,6 +243,8 @@ class JobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
     """Whether tracked files in `copy` differed from the commit."""
     patch: str = ""
     """The file with those differences, relative to the folder of the records."""
+    software: str = ""
+    """The digest of the `Software` of this try, once it has ended.  It is empty if unknown."""
 
     made_from: MadeFrom = MadeFrom()
 

@@ -145,7 +145,8 @@ class JobRecords:
         if job and job.began_at and job.life == end.life:
             ago = max(timedelta(0), min(end.ago, now - job.began_at))
             duration = in_seconds(end.ran)
-            self.put(replace(job, ended_at=now - ago, duration=duration))
+            software = end.software.digest if end.software else job.software
+            self.put(replace(job, ended_at=now - ago, duration=duration, software=software))
 
     def record_of(self, node: ManagedNode) -> JobRecord | None:
         """Return the record of the node's current try, or None.  Any thread may call this."""
@@ -347,6 +348,8 @@ class JobRecords:
                 job = replace(job, duration=account.duration.total_seconds())
             ended_at = job.ended_at or self._to_wall_time(life.end.at)
             job = replace(job, ended_at=ended_at, exit_code=account.exit_code)
+            if life.end.software and not life.is_setup:
+                job = replace(job, software=life.end.software)
         runs_again = account.result is None and job.outcome != "cancelled"
         if runs_again and (afresh := without_success(node)) is not node:
             job, home = _with_paths(job, afresh, account_of(afresh, None))

@@ -40,12 +40,14 @@ from cluster_reconciler.messages import (
     ClusterShape,
     CommandStopped,
     DestroyLease,
+    LifeEnd,
     LogicalNodeId,
     NodeManagerCommand,
     OperationOutcome,
     StartBootstrap,
 )
 from cluster_reconciler.messages.accounts import JobAccount
+from cluster_reconciler.messages.lives import Software
 from cluster_reconciler.messages.pools import is_job, is_pool
 from cluster_reconciler.messages.records import (
     Fingerprints,
@@ -113,6 +115,9 @@ class Recorder:
         self.flush_logs: Callable[[], None] = lambda: None
         self._owes_lines = False
         """Whether a job with `scalars` has ended, and its last lines may not be on disk yet."""
+        self._software: list[tuple[str, Software]] = []
+        """The distinct lists of software that the jobs have reported, each with their group."""
+        self._owes_software = False
         self._seen: dict[LogicalNodeId, object] = {}
         self._work: SimpleQueue[Callable[[], object] | _Waiter] = SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="recorder", daemon=True)
@@ -301,9 +306,23 @@ class Recorder:
     def after_call(self, name: LogicalNodeId, outcome: OperationOutcome) -> None:
         """Record when a job has really ended, if `outcome` is its machine's answer to a stop."""
         if type(outcome) is CommandStopped and (end := outcome.end):
+            self.take_software(name, end)
             node = self._driver.state.nodes.get(name)
             if node and is_job(node.record.desired) and node.life and node.life.was_killed:
                 self._work.put(partial(self._jobs.stopped, node, end, datetime.now(UTC)))
+
+    def take_software(self, name: LogicalNodeId, end: LifeEnd) -> None:
+        """Keep the list of a job's software, of which the run's state gets only the digest.
+
+        Call this before the driver hears of `end`.
+        """
+        node = self._driver.state.nodes.get(name)
+        if end.software and node and is_job(node.record.desired):
+            reported = node.record.group_id, end.software
+            if reported not in self._software:
+                self._work.put(partial(self._keep_software, *reported))
+                self._owes_software = True
+                self._software.append(reported)
 
     def before_store(self, stored: Stored) -> None:
         """Flush the job records to disk if the run was edited or is shutting down.
@@ -314,6 +333,9 @@ class Recorder:
         if self._owes_lines:  # After a crash, nobody asks an ended job for its lines again.
             self._owes_lines = False
             self.flush_logs()
+        if self._owes_software:  # Nor does anybody ask for its software.
+            self._owes_software = False
+            self.flush()
         if stored.draining or stored.shape is not self._stored_shape or not stored.shape.groups:
             self._stored_shape = stored.shape
             self.flush(syncs=True)
@@ -447,6 +469,11 @@ class Recorder:
             self.fingerprinter.keep(results, given)
             patch = life.code and keep_patch(life.code, results)
         self._jobs.started(node, given, patch, absent)
+
+    def _keep_software(self, group: str, software: Software) -> None:
+        if self._files is not None:
+            self._files.add_software(group, software)
+            self._write(syncs=True)
 
     def _correct(self, job: JobRecord, inputs: Inputs) -> None:
         if results := self._results_of(job.group):

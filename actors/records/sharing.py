@@ -56,6 +56,7 @@ class Sharing:
             job,
             node=intern(job.node),
             outputs=intern(job.outputs),
+            software=intern(job.software),
             result_id=job.files if job.result_id == job.files else job.result_id,
             values=self._row(job.node, job.values),
             numbers=job.numbers or self._empty,

@@ -18,6 +18,7 @@ from cluster_reconciler.actors.records.reader import read, read_file
 from cluster_reconciler.actors.records.writer import KEPT, RecordFile, note_start, noted_start
 from cluster_reconciler.executors.origins import RESULTS, names_in
 from cluster_reconciler.executors.synced import write_whole
+from cluster_reconciler.messages.lives import Software
 from cluster_reconciler.messages.records import JobRecord
 
 
@@ -40,6 +41,9 @@ class StartFiles:
         self._noted: StartRecord | None = None
         self._ended: set[str] = set()
         """The ids of the jobs whose logs have yet to be kept."""
+        self._software: dict[str, Software] = {}
+        self._due_software: set[tuple[str, str]] = set()
+        """The home and the digest of each list of software that may not be on disk yet."""
         self.describe(start)
 
     def load(self) -> tuple[list[JobRecord], list[str]]:
@@ -113,6 +117,14 @@ class StartFiles:
             self._jobs[job.id] = job, home
             if job.outcome != "started":
                 self._ended.add(job.id)
+            if job.software:
+                self._due_software.add((home, job.software))
+
+    def add_software(self, group: str, software: Software) -> None:
+        """Queue a list of software to which a record of this group is going to refer."""
+        self._software[software.digest] = software
+        if home := self.homes.get(group):
+            self._due_software.add((home, software.digest))
 
     def write(self, *, syncs: bool) -> None:
         """Write the pending run and job records to their files.  With `syncs`, flush them to disk.
@@ -122,6 +134,8 @@ class StartFiles:
         steps: list[Callable[[], None]] = []
         if not self.start.ended_at:
             steps.append(self._note)
+        if self._due_software and syncs:
+            steps.append(self._write_software)
         if self._jobs or self.start.ended_at:
             steps += (file.sync if syncs else file.write for file in self._files.values())
         errors = []
@@ -151,6 +165,15 @@ class StartFiles:
         for job, home in map(self._jobs.__getitem__, ids):
             if job.start == self.start.id and home in self._files:
                 keep_log(self._store.parent, home, job, is_sparing=home == in_state)
+
+    def _write_software(self) -> None:
+        from cluster_reconciler.actors.records import software  # noqa: PLC0415  # rarely needed
+
+        homes = [*self._files, self._waiting]
+        for home, digest in self._due_software:
+            if found := self._software.get(digest) or software.read_software(homes, digest):
+                software.keep_software(home if home in self._files else self._waiting, found)
+        self._due_software.clear()
 
     def _note(self) -> None:
         if self._noted is not self.start and self.homes:

@@ -74,6 +74,7 @@ from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionId,
     ClusterShape,
+    CommandEnded,
     ExecutorResult,
     LeaseDestroyed,
     LogicalNodeId,
@@ -469,6 +470,8 @@ class Assembly:
                 self._note_end(message)
         elif type(message) is NodeObserved and type(message.observation) is SwactorJoined:
             self._warn_if_swarm_is_bypassed(message.node)
+        elif type(message) is NodeObserved and type(message.observation) is CommandEnded:
+            self.recorder.take_software(message.node, message.observation.end)
         self.actor.tell(message)
 
     def _warn_if_swarm_is_bypassed(self, joined: LogicalNodeId) -> None:

@@ -160,6 +160,7 @@ def _with_end(node: ManagedNode, life: Life, end: LifeEnd, now: datetime) -> Lif
             end.is_unfit,
             end.is_last,
             end.expects_progress,
+            end.software.digest if end.software else "",
         ),
         tries=life.tries + (result is JobResult.FAILED),
         set_up=set_up,
