@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
 ENVIRONMENT_FILE = "environment"
 """The file in a node's folder that holds the path of its Python environment."""
+_CONDA_VARIABLE = "_RECONCILER_CONDA_PREFIX"
+"""A copy of CONDA_PREFIX, which a login shell overwrites if it activates conda's `base`."""
 LEASE_VARIABLE = "CLUSTER_RECONCILER_LEASE"
 """The environment variable that marks all processes of a node.  Its value is the node's folder."""
 WORKDIR_FILE = "workdir"
@@ -64,18 +66,41 @@ def inherited_variables() -> dict[str, str]:
 def environment_of(folder: str) -> str:
     """Return the path of the Python environment of the node in `folder`, or "" if it has none."""
     path = os.fsdecode(read_file(os.path.join(folder, ENVIRONMENT_FILE)))
-    return path if path and os.path.exists(f"{path}/bin/python") else ""
+    return path if path and (os.path.exists(f"{path}/bin/python") or _is_conda(path)) else ""
 
 
-def activated(env: dict[str, str], environment: str) -> dict[str, str]:
-    """Return the variables `env` with a Python environment, if any, first on the PATH."""
+def _is_conda(environment: str) -> bool:
+    return os.path.isdir(f"{environment}/conda-meta")
+
+
+def launcher_of(environment: str) -> list[str]:
+    """Return the words to put before a program, so that conda's activation scripts run first."""
+    launcher = f"{environment}/run-activated"
+    return [launcher] if environment and os.path.exists(launcher) else []
+
+
+def activated(env: dict[str, str], environment: str, own: Collection[str]) -> dict[str, str]:
+    """Return the variables `env` with a Python environment, if any, first on the PATH.
+
+    The variables of a conda environment outrank the host's, but not the node's `own`.
+    """
     if not environment:
         return env
     path = os.pathsep.join([f"{environment}/bin", *os.get_exec_path(env)])
     # With these, `uv run` takes the active environment as it is, whatever `.python-version` says.
     # UV_PROJECT_ENVIRONMENT would also let a job's `uv sync` change it under the other jobs.
     of_uv = {"UV_NO_PROJECT": "1", "UV_PYTHON": "python"}
-    return {**of_uv, **env, "PATH": path, "VIRTUAL_ENV": environment}
+    if not _is_conda(environment):
+        return {**of_uv, **env, "PATH": path, "VIRTUAL_ENV": environment}
+    variables = read_record(environment, "conda-meta/state").get("env_vars", {})
+    return {
+        **of_uv,
+        "PYTHONNOUSERSITE": "1",  # Packages in ~/.local would hide those of the environment.
+        **{name: text for name, text in env.items() if name not in {"VIRTUAL_ENV", "CONDA_SHLVL"}},
+        **{name: text for name, text in variables.items() if name not in own},
+        **dict.fromkeys(("CONDA_PREFIX", "CONDA_DEFAULT_ENV", _CONDA_VARIABLE), environment),
+        "PATH": path,
+    }
 
 
 def path_prelude(shell: list[str]) -> str:
@@ -84,7 +109,13 @@ def path_prelude(shell: list[str]) -> str:
     A login shell, such as `bash -l`, sets the PATH anew.
     """
     is_posix = len(shell) > 1 and os.path.basename(shell[0]) in {"sh", "bash", "dash", "ksh", "zsh"}
-    return 'PATH="${VIRTUAL_ENV:+$VIRTUAL_ENV/bin:}$PATH"; ' if is_posix else ""
+    if not is_posix:
+        return ""
+    conda = f"${{{_CONDA_VARIABLE}-}}"
+    return (
+        'PATH="${VIRTUAL_ENV:+$VIRTUAL_ENV/bin:}$PATH"; '
+        f'[ -z "{conda}" ] || export CONDA_PREFIX="{conda}" PATH="{conda}/bin:$PATH"; '
+    )
 
 
 def boot_id() -> str:

@@ -44,8 +44,11 @@ def python_version(folder: str) -> str | None:
     return subprocess.run(words, capture_output=True, text=True, check=False).stdout.strip() or None
 
 
-def run(*words: str) -> None:
-    """Run an installer, and pass its output on.  Raises BuildFailed."""
+def run(*words: str, error_start: str = "(?i)error|\u00d7") -> None:
+    """Run an installer, and pass its output on.
+
+    Raises BuildFailed, which quotes from the first line that matches `error_start`.
+    """
     lines: list[str] = []
     with subprocess.Popen(
         words,
@@ -60,7 +63,7 @@ def run(*words: str) -> None:
             if line.strip() and not line.startswith(_ASIDE):
                 lines.append(line.strip())
     if process.returncode:
-        starts = (n for n, line in enumerate(lines) if re.match("(?i)error|\u00d7", line))
+        starts = (n for n, line in enumerate(lines) if re.match(error_start, line))
         error = lines[next(starts, -1) :][:ERROR_LINES]
         raise BuildFailed(" ".join(error) or f"{words[0]} has failed without a word")
 

@@ -18,9 +18,16 @@ import sys
 import zlib
 
 from cluster_reconciler.executors.node.environments.marker import BuildFailed, is_complete
-from cluster_reconciler.executors.node.environments.sites import FRAMEWORKS, installed
+from cluster_reconciler.executors.node.environments.sites import (
+    FRAMEWORKS,
+    has_cuda_driver,
+    installed,
+)
 
 # ruff: noqa: PLC0415  # Finding a finished environment must be quick.
+
+_CONDA_SUFFIXES = ".yml", ".yaml"
+_CHOOSES_CONDA_PACKAGES = "CONDA_CHANNEL", "MAMBA_CHANNEL", "CONDA_OVERRIDE_", "CONDA_SUBDIR"
 
 
 def main(
@@ -37,13 +44,19 @@ def main(
     `packed` is a file with the requirements, of which `name` is the first.  With "lends" in
     `flags`, the environment may use this Python's packages.  With "chosen", a project may not ask
     for another Python.  With "pip", it gets a pip of its own.  The variables `hidden` hold secrets.
+    With "conda", the keeper can activate a conda environment.
     """
     lent = installed() if "lends" in flags else {}
     if not FRAMEWORKS.intersection(lent):
         lent = {}
     python = os.path.realpath(sys.executable), sys.version, lent and sys.prefix
     system = os.uname().machine, _libc(), sorted(lent.items())
-    link = os.path.join(home, f"{digest}-{zlib.crc32(ascii((python, system)).encode()):08x}")
+    host: object = python, system
+    if name.endswith(_CONDA_SUFFIXES):
+        if "conda" not in flags:
+            sys.exit("the node is of a release that knows no conda; use `down`, and then `up`")
+        host = _host_for_conda()
+    link = os.path.join(home, f"{digest}-{zlib.crc32(ascii(host).encode()):08x}")
     try:
         if not is_complete(link):
             from cluster_reconciler.executors.node.environments.once import build_once
@@ -59,7 +72,7 @@ def main(
 
 def _build(folder: str, packed: str, name: str, lent: dict[str, str], flags: str) -> None:
     """Make the environment in `folder`, with its report.  Raises BuildFailed."""
-    from cluster_reconciler.executors.node.environments import installer, pip_uv, software
+    from cluster_reconciler.executors.node.environments import conda, installer, pip_uv, software
 
     files = f"{folder}.files"
     installer.unpack(packed, name, files)
@@ -67,9 +80,22 @@ def _build(folder: str, packed: str, name: str, lent: dict[str, str], flags: str
     # What only this group's variables make importable must not count as installed.
     os.environ.pop("PYTHONPATH", None)
     os.chdir(files)
-    pip_uv.build(folder, name, lent, flags)
-    requested = pip_uv.requested(installer.files_in(packed), name)
+    if name.endswith(_CONDA_SUFFIXES):
+        requested = conda.build(folder, name, flags)
+    else:
+        pip_uv.build(folder, name, lent, flags)
+        requested = pip_uv.requested(installer.files_in(packed), name)
     software.write_report(folder, installer.python_version(folder), requested)
+
+
+def _host_for_conda() -> object:
+    """Return what conda's choice of packages depends on.  The host's Python plays no part."""
+    settings = sorted(
+        one for one in os.environ.items() if one[0].startswith(_CHOOSES_CONDA_PACKAGES)
+    )
+    # Without a driver it chooses builds for the CPU, which a host with a GPU must not share.
+    finds_cuda = "CONDA_OVERRIDE_CUDA" not in os.environ and has_cuda_driver()
+    return os.uname().machine, _libc(), settings, finds_cuda
 
 
 def _libc() -> str | None:

@@ -13,16 +13,28 @@ class BuildFailed(Exception):
     """Raised with the installer's error, in one line."""
 
 
+def is_environment(folder: str) -> bool:
+    """Return whether the folder has a Python, or is a conda environment, which needs none."""
+    return os.path.exists(f"{folder}/bin/python") or os.path.isdir(f"{folder}/conda-meta")
+
+
 def is_complete(link: str) -> bool:
     """Return whether the environment was finished, and still has exactly those packages."""
     with suppress(OSError), open(f"{link}/{BUILT_FILE}", "rb") as built:
-        return os.path.exists(f"{link}/bin/python") and built.read() == packages_in(link)
+        return is_environment(link) and built.read() == packages_in(link)
     return False
 
 
 def packages_in(folder: str) -> bytes:
     """Return the names and versions of an environment's packages."""
-    sites = (f"{folder}/lib/{python}/site-packages" for python in os.listdir(f"{folder}/lib"))
-    names = (name for path in filter(os.path.isdir, sites) for name in os.listdir(path))
+    pythons = (name for name in _names_in(f"{folder}/lib") if not name.startswith("lib"))
+    sites = (f"{folder}/lib/{python}/site-packages" for python in pythons)
+    names = (name for path in sites for name in _names_in(path))
     endings = ".dist-info", ".egg-info", ".egg-link", ".egg"
-    return os.fsencode("\n".join(sorted(name for name in names if name.endswith(endings))))
+    packages = [name for name in names if name.endswith(endings)]
+    packages += (name for name in _names_in(f"{folder}/conda-meta") if name.endswith(".json"))
+    return os.fsencode("\n".join(sorted(packages)))
+
+
+def _names_in(folder: str) -> list[str]:
+    return os.listdir(folder) if os.path.isdir(folder) else []

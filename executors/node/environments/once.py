@@ -16,6 +16,7 @@ from cluster_reconciler.executors.node.environments.marker import (
     BUILT_FILE,
     BuildFailed,
     is_complete,
+    is_environment,
     packages_in,
 )
 
@@ -38,7 +39,7 @@ def build_once(link: str, build: Callable[[str], None], secrets: list[str]) -> N
         for path in failure.parent.iterdir():
             if is_locked and str(path).startswith(prefix) and not (path / BUILT_FILE).exists():
                 shutil.rmtree(path, ignore_errors=True)  # A killed build has left it.
-        if os.path.exists(f"{link}/bin/python"):
+        if is_environment(link):
             say(f"the packages in {os.path.realpath(link)} have changed since it was built")
         with suppress(FileNotFoundError):
             os.unlink(link)  # Its folder was removed or changed.
@@ -71,6 +72,7 @@ def _masked(text: str, secrets: list[str]) -> str:
     for secret in sorted(filter(None, {*secrets, *tokens}), key=len, reverse=True):
         text = text.replace(secret, "***")
     text = re.sub(r"://[^\s/]*@", "://***@", text)
+    text = re.sub(r"(://[^\s/]+/t/)[^\s/]+", r"\1***", text)  # The token of a conda channel.
     return re.sub(r"(://[^\s?]*\?)[^\s`'\")]+", r"\1***", text)
 
 

@@ -11,6 +11,11 @@ take gigabytes, and were chosen to fit the machine's GPUs.
 """
 
 
+def has_cuda_driver() -> bool:
+    """Return whether the host has NVIDIA's driver, for which conda chooses other packages."""
+    return os.path.exists("/proc/driver/nvidia/version")
+
+
 def installed() -> dict[str, str]:
     """Return the version of each distribution of this Python, by its normalised name."""
     versions = {}

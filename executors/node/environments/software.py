@@ -51,6 +51,9 @@ def _packages(folder: str) -> dict[str, str]:
                 version = re.search(r"(?m)^Version: *(\S+)", metadata)
                 if name and version:
                     packages.setdefault(normalised(name[1]), _commit(path) or version[1])
+    for entry in _entries(f"{folder}/conda-meta"):
+        if record := re.fullmatch(r"(.+)-([^-]+)-([^-]+)\.json", entry):
+            packages[f"conda:{record[1]}"] = f"{record[2]}={record[3]}"
     return packages
 
 

@@ -34,6 +34,7 @@ from cluster_reconciler.executors.node.machine import (
     activated,
     environment_of,
     inherited_variables,
+    launcher_of,
     read_record,
 )
 
@@ -250,9 +251,11 @@ def _become(order: Order, streams: list[int], key: str) -> NoReturn:
         for number in set(signal.Signals) - {signal.SIGKILL, signal.SIGSTOP}:
             signal.signal(number, signal.SIG_DFL)
         os.chdir(order["work"])  # Again, because entering a namespace leaves it.
-        program, *arguments = order["words"]
+        shell, *arguments = order["words"]
+        launcher = launcher_of(environment_of(order["folder"]))
+        words = [*launcher, os.path.expanduser(shell), *arguments]
         env = {**_environment(order), EXEC_VARIABLE: key}
-        os.execvpe(os.path.expanduser(program), [program, *arguments], env)  # noqa: S606
+        os.execvpe(words[0], words, env)  # noqa: S606
     except (OSError, ValueError) as error:
         # No repr: that of an encoding error shows the secret that could not be encoded.
         os.write(2, f"the command cannot be started: {error}\n".encode("utf-8", "replace"))
@@ -268,7 +271,7 @@ def _environment(order: Order) -> dict[str, str]:
         if "slot" in (record := read_record(order["folder"], RECORD_FILE)):
             login["CLUSTER_RECONCILER_SLOT"] = str(record["slot"])
     env = {**login, **order["env"], LEASE_VARIABLE: order["folder"]}
-    return activated(env, environment_of(order["folder"]))
+    return activated(env, environment_of(order["folder"]), order["env"])
 
 
 def _fork(work: Callable[[], object]) -> int:

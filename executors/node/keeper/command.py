@@ -82,6 +82,8 @@ class Shell:
         """A hint that is added to "No such file" errors, or "" if there is none."""
         self.python_hint = LACKS_AN_ENVIRONMENT
         """A hint that is added if Python or one of its modules is missing."""
+        self.launcher: list[str] = []
+        """The program that starts the shell, if its environment needs one."""
         self.prelude = ""
         """The text that each command line begins with."""
 
@@ -270,7 +272,8 @@ def _spawn(shell: Shell, line: str, out: int, err: int) -> int:
     with suppress(OSError, ValueError):  # An earlier command may have removed it.
         os.mkdir(shell.directory, 0o700)
     try:
-        return run([*shell.program, "-c", shell.prelude + line], shell.directory, shell.env)
+        words = [*shell.launcher, *shell.program, "-c", shell.prelude + line]
+        return run(words, shell.directory, shell.env)
     except (OSError, ValueError) as error:
         if isinstance(error, OSError) and error.filename is None:  # There was no child.
             raise

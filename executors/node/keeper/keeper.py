@@ -255,7 +255,7 @@ class Keeper:
                 raise Over("start", not_built(None, str(error))) from None
             if not is_at_hand(spec):
                 self._build_environment(spec["environment"]["seconds"])
-            activate(self._shell, spec["folder"])
+            activate(self._shell, spec)
         elif not self._is_first:
             forget(spec["folder"])
 

@@ -15,6 +15,7 @@ from cluster_reconciler.executors.node.machine import (
     ENVIRONMENT_FILE,
     activated,
     environment_of,
+    launcher_of,
     path_prelude,
 )
 
@@ -71,7 +72,8 @@ def prepare_build(spec: Spec) -> str:
     state_dir = folder if wanted.get("is_private") else shared
     python = os.path.expanduser(spec["env"].get(PYTHON_VARIABLE) or wanted["python"])
     home, result = os.path.join(state_dir, "environments"), os.path.join(folder, ENVIRONMENT_FILE)
-    flags = "lends," if wanted["may_borrow"] else ""
+    flags = "conda,"
+    flags += "lends," if wanted["may_borrow"] else ""
     flags += "pip," if wanted.get("is_private") else ""
     if python != "python3" or PYTHON_VARIABLE in spec["env"]:
         flags += "chosen"
@@ -88,10 +90,11 @@ def remove_build(folder: str) -> None:
             os.unlink(os.path.join(folder, name))
 
 
-def activate(shell: Shell, folder: str) -> None:
-    """Put the environment of the node in `folder` first on the PATH of all later commands."""
-    environment = environment_of(folder)
-    shell.env = activated(shell.env, environment)
+def activate(shell: Shell, spec: Spec) -> None:
+    """Put the node's environment first on the PATH of all later commands."""
+    environment = environment_of(spec["folder"])
+    shell.env = activated(shell.env, environment, spec["env"])
+    shell.launcher = launcher_of(environment)
     shell.prelude = path_prelude(shell.program)
     shell.python_hint = LACKS_A_PACKAGE
 

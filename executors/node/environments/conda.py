@@ -1,0 +1,147 @@
+"""Builds a conda environment with the host's micromamba, mamba or conda."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+from pathlib import Path
+
+from cluster_reconciler.executors.node.environments.installer import run
+from cluster_reconciler.executors.node.environments.marker import BuildFailed
+from cluster_reconciler.executors.node.environments.pip_uv import requested
+from cluster_reconciler.executors.node.environments.sites import has_cuda_driver
+
+NO_CONDA = (
+    "the machine has no micromamba, mamba or conda; install one there, "
+    "give its path in env.CONDA_EXE, or choose an image that has one"
+)
+USUAL_PLACES = "~/.local", "~/miniforge3", "~/miniconda3", "~/anaconda3", "/opt/conda"
+"""The installations that the PATH of a login without a terminal often lacks."""
+_SETTINGS = {
+    "CONDA_ALWAYS_YES": "true",  # The `env create` of older releases has no `--yes`.
+    "MAMBA_ALWAYS_YES": "true",
+    "CONDA_REGISTER_ENVS": "false",  # It would be added to ~/.conda/environments.txt.
+    "MAMBA_REGISTER_ENVS": "false",
+    "CONDA_REPORT_ERRORS": "false",  # "Always yes" would also upload the report of a crash.
+    "CONDA_NOTIFY_OUTDATED_CONDA": "false",
+    "CI": "false",  # In CI, Anaconda's plug-in goes on without the user's consent to its terms.
+    "PYTHONNOUSERSITE": "1",  # A package in ~/.local must not count as installed.
+    "PIP_REQUIRE_VIRTUALENV": "0",
+}
+_ERROR = r"error |critical |\w*(Error|Exception|NotFound)\b"
+"""Matches the first line of an error of mamba or conda."""
+_UNSOLVED = r"Could not solve|Packages?NotFound|Unsatisfiable"
+_LAUNCHER = """\
+#!{shell}
+_activate() {{
+    for _script in "$CONDA_PREFIX"/etc/conda/activate.d/*.sh; do . "$_script"; done
+}}
+trap 'echo "the activation script $_script has ended the shell" >&2; exit 1' EXIT
+_activate </dev/null >/dev/null
+trap - EXIT
+exec "$@"
+"""
+"""Runs a program after the packages' activation scripts.  Their effect cannot be saved at the
+build, since it depends on the node's variables.
+"""
+
+
+def build(folder: str, name: str, flags: str) -> set[str]:
+    """Build the environment of the file `name`, which is in the current folder, as JSON.
+
+    Return the names that its own packages have in the report.  Raises BuildFailed.
+    """
+    wanted = json.loads(Path(name).read_bytes())
+    packages = wanted["dependencies"]
+    names = {f"conda:{_name_of(package)}" for package in packages}
+    needs_pip = wanted["pip"] or "pip" in flags
+    if needs_pip and "conda:pip" not in names:
+        packages = [*packages, "pip"]
+    os.environ.update(_SETTINGS)
+    _create(folder, wanted["channels"], packages)
+    variables = _save_variables(folder, wanted["variables"])
+    launcher = _write_launcher(folder)
+    if wanted["pip"]:
+        # A package that is built from source needs the environment's compilers and git.
+        path = os.pathsep.join([f"{folder}/bin", *os.get_exec_path()])
+        os.environ.update({**variables, **os.environ}, CONDA_PREFIX=folder, PATH=path)
+        pip = f"{folder}/bin/python", "-m", "pip", "install", "--disable-pip-version-check"
+        # Without `--src`, the checkout of `-e git+URL` would be removed with the current folder.
+        options = "--no-input", "--no-user", "--src", f"{folder}/src"
+        run(*launcher, *pip, *options, "-r", wanted["pip"])
+        files = {file.name: file.read_bytes() for file in Path().iterdir() if file.is_file()}
+        names |= requested(files, wanted["pip"])
+    return names
+
+
+def find_installer() -> str:
+    """Return the path of the host's installer.  Raises BuildFailed."""
+    named = [os.environ.get(variable, "") for variable in ("MAMBA_EXE", "CONDA_EXE")]
+    usual = [os.path.expanduser(f"{place}/bin") for place in USUAL_PLACES]
+    path = os.pathsep.join([*os.get_exec_path(), *usual])
+    for program in (*filter(None, named), "micromamba", "mamba", "conda"):
+        if found := shutil.which(os.path.expanduser(program), path=path):
+            return found
+    raise BuildFailed(NO_CONDA)
+
+
+def _name_of(package: str) -> str:
+    """Return the name in a specification such as "conda-forge::numpy>=2"."""
+    return re.split(r"[\s=<>!~\[]", package.rpartition("::")[2])[0].lower()
+
+
+def _create(folder: str, channels: list[str], packages: list[str]) -> None:
+    """Install conda's packages.  They are given in a file, since `ps` would show a token."""
+    installer = find_installer()
+    channels = [os.path.expandvars(channel) for channel in channels]
+    for channel in channels:
+        if unset := re.search(r"\$\{(\w+)\}", channel):
+            raise BuildFailed(f"a channel needs the variable {unset[1]}; set it in `env`")
+    file = Path("conda", "environment.yml").absolute()
+    file.parent.mkdir()
+    content = {"channels": channels, "dependencies": packages}
+    file.write_text(json.dumps(content, ensure_ascii=False), "utf-8")
+    try:
+        run(installer, "env", "create", "--prefix", folder, "--file", str(file), error_start=_ERROR)
+    except BuildFailed as error:
+        raise BuildFailed(f"{error}{_remedy(str(error), packages)}") from None
+    if not os.path.isdir(f"{folder}/conda-meta"):
+        raise BuildFailed(f"{installer} has made no environment; check its configuration")
+
+
+def _remedy(error: str, packages: list[str]) -> str:
+    """Return the advice to add to an installer's error, if there is any."""
+    if "Terms of Service" in error:
+        return "; accept them on the machine, or use the channels conda-forge and nodefaults"
+    if re.search(_UNSOLVED, error):
+        if any(re.fullmatch(r"[^=<>]+=[^=<>]+=\w+", package) for package in packages):
+            return "; if the file is from another system, use `conda env export --from-history`"
+    elif "SLURM_JOB_ID" in os.environ and re.search(r"Download error|CONNECTION FAILED", error):
+        remedy = "; if only the login node reaches the channel, set build_on_login = true"
+        if has_cuda_driver():
+            remedy += ", and env.CONDA_OVERRIDE_CUDA to the CUDA version of the compute nodes"
+        return remedy
+    return ""
+
+
+def _save_variables(folder: str, of_the_file: dict[str, str]) -> dict[str, str]:
+    """Save the variables of the packages and of the file where conda does, and return them."""
+    variables = {}
+    for file in sorted(Path(folder).glob("etc/conda/env_vars.d/*.json")):
+        variables.update({name: str(text) for name, text in json.loads(file.read_bytes()).items()})
+    variables.update(of_the_file)
+    Path(folder, "conda-meta/state").write_text(json.dumps({"env_vars": variables}))
+    return variables
+
+
+def _write_launcher(folder: str) -> list[str]:
+    """Write the program that `machine.launcher_of` finds, if needed, and return its words."""
+    if not any(Path(folder).glob("etc/conda/activate.d/*.sh")):
+        return []
+    shell = shutil.which("bash", path=os.defpath) or "/bin/sh"  # Many scripts assume Bash.
+    launcher = Path(folder, "run-activated")
+    launcher.write_text(_LAUNCHER.format(shell=shell))
+    launcher.chmod(0o755)
+    return [str(launcher)]
