@@ -136,6 +136,10 @@ class Disk:
 
         self.put("/", fill)
 
+    def make_shared_folder(self, path: str) -> None:
+        """Make a folder in which any user of the container may create files."""
+        self.put("/", lambda tar: tar.addfile(entry(path[1:], 0o1777, tarfile.DIRTYPE)))
+
     def put(
         self,
         folder: str,

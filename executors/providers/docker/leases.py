@@ -25,7 +25,7 @@ from cluster_reconciler.executors.providers.docker.disk import Disk
 from cluster_reconciler.executors.providers.docker.engine import host_config
 from cluster_reconciler.executors.providers.docker.engine.api import Engine, Json, NoAnswer, Refused
 from cluster_reconciler.executors.providers.docker.engine.pull import Pull
-from cluster_reconciler.executors.providers.docker.scripts import lives
+from cluster_reconciler.executors.providers.docker.scripts import home, lives
 from cluster_reconciler.executors.providers.docker.supervisor import record
 from cluster_reconciler.executors.providers.docker.supervisor.output import has_exited
 from cluster_reconciler.executors.providers.docker.supervisor.watches import Watches
@@ -205,6 +205,8 @@ class Leases:
             disk = Disk(self.engine, container)
             if containers.has_lives(container) and disk.note("life") is None:
                 disk.keep(lives.EMPTY_FILES)
+            if container["Config"].get("User"):
+                disk.make_shared_folder(home.FOLDER)
             self.engine.call(f"POST /containers/{container['Id']}/start")
             container = self.inspect(identity)
         elif container and containers.has_lives(container) and identity not in self._watches:

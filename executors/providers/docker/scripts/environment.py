@@ -7,6 +7,7 @@ from shlex import join, quote
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.docker.engine.api import Json
+from cluster_reconciler.executors.providers.docker.scripts import home
 
 _MAY_DROP = re.compile(r"(\S*/)?(sh|dash|ash)( -[eu]+)*")
 """A pattern for plain sh, dash and ash without a login profile.  These shells may not pass on
@@ -66,6 +67,8 @@ def prepare(spec: Spec) -> str:
         if not name or "=" in name:
             raise ProviderError(f"no variable can have the name {name!r}", advice="change env")
     lines = [f"set -- {join(spec.get('shell') or ['/bin/sh'])}"]
+    if "HOME" not in env:
+        lines += [home.ENTER]
     plain = {name: value for name, value in env.items() if name not in odd}
     if odd:
         variables = join(f"{name}={value}" for name, value in odd.items())

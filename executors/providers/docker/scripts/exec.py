@@ -14,7 +14,7 @@ from cluster_reconciler.executors.inside import Run
 from cluster_reconciler.executors.node.exec.records import EXEC_VARIABLE
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.providers.common.exec import Setting
-from cluster_reconciler.executors.providers.docker.scripts import environment
+from cluster_reconciler.executors.providers.docker.scripts import environment, home
 from cluster_reconciler.executors.providers.docker.scripts.first_process import FOLDER, MARK
 
 NO_PROGRAM = 127
@@ -26,7 +26,7 @@ Docker's own report of that exit can come late: it waits for the user's command 
 client can delay.
 """
 HAS_TAR = "command -v tar >/dev/null && cr_answer=yes"
-HOME = "cr_answer=$HOME"
+HOME = f"{home.ENTER}\ncr_answer=$HOME"
 HANG_UP = "cr_hang_up"
 UNSTAGE = 'rm -rf "$cr_stage"'
 HAS_ENDED = "cr_started && ! kill -0 $cr_pid && cr_answer=yes"

@@ -173,3 +173,33 @@ def test_a_container_program_that_requires_pid_1_fails_with_advice_to_change_the
     make, command
 ):
     assert "set command to the program that" in Node(make(), command).start().reason()
+
+
+def test_a_service_of_an_unknown_user_gets_a_name_and_a_home_that_its_check_shares(make):
+    command = f"mkdir -p ~/.cache/hub && echo $USER && {IDLE}"
+    check = ReadyCheck(command="test -d ~/.cache/hub")
+
+    node = Node(make(user="1234:1234"), command, ready=check).start()
+
+    assert node.ready().prints("user").reasons == []
+
+
+@pytest.mark.parametrize("shell", ["busybox", *proofs("sh", "bash")])
+def test_a_new_home_has_the_files_of_the_old_one_and_outlasts_a_restart(
+    make, engine, tmp_path, shell
+):
+    (tmp_path / "model").write_text("weights\n")
+    image = engine.add_image(f"localhost/home:{shell}", root_files(shell), ["ENV HOME=/app"])
+    provider = make(user="1234:1234", mounts=[f"{tmp_path}/model:/app/.cache/model:ro"])
+    node = Lives(provider, image=image)
+
+    assert node.live(1, "cat ~/.cache/model >~/.cache/copy").end().exit_code == 0
+    assert node.live(2, "grep weights ~/.cache/copy").end().exit_code == 0
+    assert node.live(3, "test $HOME = /bin", env={"HOME": "/bin"}).end().exit_code == 0
+
+
+def test_a_missing_home_stays_if_the_user_can_make_it(make, engine):
+    image = engine.derive_image("localhost/home:missing", Env=["HOME=/dev/shm/a/b"])
+    node = Lives(make(user="1234"), image=image)
+
+    assert node.live(1, "mkdir -p ~/.cache && test -d /dev/shm/a/b/.cache").end().exit_code == 0
