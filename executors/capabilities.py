@@ -38,6 +38,7 @@ from cluster_reconciler.executors.renting import (
     Prices,
     RefusesGroups,
     Rents,
+    ShapeToRent,
 )
 from cluster_reconciler.executors.usage import MeasuresNodes
 from cluster_reconciler.messages import (
@@ -104,6 +105,7 @@ class Capabilities(Struct, frozen=True):
     """The provider's optional hook that runs before a machine is created, and may postpone the
     creation.  It is used even if the provider lacks the other methods of the `Rents` protocol.
     """
+    shape_to_rent: ShapeToRent | None = None
     first_offers: Callable[[DesiredNodeShape, int], Sequence[Offer]] | None = None
     """The provider's optional method that lists machines for rent, and may stop searching once it
     has found the given number.
@@ -147,6 +149,7 @@ class Capabilities(Struct, frozen=True):
             boot_options=getattr(provider, "boot_options", ()),
             prices=prices if prices in ("free", "known") else "unknown",
             prepare_lease=getattr(provider, "prepare_lease", None),
+            shape_to_rent=getattr(provider, "shape_to_rent", None),
             first_offers=getattr(provider, "first_offers", None),
             send_unread_to=getattr(provider, "send_unread_to", None),
             why_never_starts=getattr(provider, "why_never_starts", None),

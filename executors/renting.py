@@ -3,7 +3,7 @@
 `MachinesProvider` has all of them.  See "Money" in docs/design.md.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from typing import Literal, Protocol, Self, runtime_checkable
 
@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages import (
     AttemptIdentity,
+    BootSpec,
     ClusterShape,
     CreateDeferred,
     DesiredNodeShape,
@@ -32,6 +33,10 @@ BY_ITS_TIMER = (
     "its timer has probably destroyed it, with its files, because the reconciler was away for "
     'longer than `unattended`; with unattended = "finish", an on-demand machine stops instead'
 )
+
+
+ShapeToRent = Callable[[DesiredNodeShape, BootSpec], DesiredNodeShape]
+"""Adds to a node's shape what its software needs of a machine, for a search of offers."""
 
 
 class Offer(Struct, frozen=True):

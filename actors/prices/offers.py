@@ -186,13 +186,14 @@ def _ask(
         can = Capabilities.of(providers.get(group.provider))
         if can.renting is None or not can.is_paid:
             continue
-        key = group.provider, msgspec.json.encode(group.shape, order="sorted")
+        shape = can.shape_to_rent(group.shape, group.boot) if can.shape_to_rent else group.shape
+        key = group.provider, msgspec.json.encode(shape, order="sorted")
         if key not in calls:
-            search = partial(can.renting.list_offers, group.shape)
+            search = partial(can.renting.list_offers, shape)
             if can.first_offers and shown is not None:
                 # The groups of one provider may compete for an offer.
                 needed = sum(other.at_once for other in groups if other.provider == group.provider)
-                search = partial(can.first_offers, group.shape, max(needed, shown) + FEW_OFFERS)
+                search = partial(can.first_offers, shape, max(needed, shown) + FEW_OFFERS)
             ask = partial(_checked_offers, search, timeout)
             calls[key] = begin_call(timeout, f"provider {group.provider}", "list its offers", ask)
         answers[group.group_id] = calls[key]

@@ -1,6 +1,7 @@
 """The kind `vast`: nodes are containers that are rented at Vast.ai."""
 
 import re
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from typing import Annotated
@@ -19,6 +20,7 @@ from cluster_reconciler.executors.kinds.key import (
     entries,
 )
 from cluster_reconciler.executors.kinds.kind import GroupTable, Request, Usage, Values
+from cluster_reconciler.executors.kinds.paths import full_path
 from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.executors.providers.gpus.key import parse_gpus
 from cluster_reconciler.executors.providers.vast import label, requirements
@@ -101,7 +103,7 @@ class GroupKeys(login.ChoiceKeys, total=False):
         float | None,
         Key(
             "The CUDA version that the host's driver must support, such as 12.4.  "
-            "Default: that in the image's tag, and at least 12.1.",
+            "Default: that of the image's tag or of `requirements`, and at least 12.1.",
             to="shape.options.min_cuda",
             check=partial(check_text, _expected_number),
         ),
@@ -199,6 +201,9 @@ class _Vast(login.CloudKind):
 
     def check(self, findings: Findings, usage: Usage) -> None:
         super().check(findings, usage)
+        for path, group in usage.groups.items():
+            if not group.option("min_cuda", usage.settings):
+                _check_torch(findings, path, group)
         ports = {
             group.group_id: as_text(group.option("ports", usage.settings) or "").split()
             for group in usage.groups.values()
@@ -234,6 +239,18 @@ class _Vast(login.CloudKind):
         if limit and limit.total_seconds() > (min_duration or requirements.DURATION_S):
             text = "the host may end the rental before this time has passed; raise min_duration"
             findings.caution((*key_path, "time_limit"), text)
+
+
+def _check_torch(findings: Findings, key_path: Path, group: GroupTable) -> None:
+    if not (file := group.of_lifecycle("requirements")) or findings.has_fault(key_path):
+        return
+    from cluster_reconciler.executors.providers.vast.pins import pins_in
+    from cluster_reconciler.executors.requirements import UnusableRequirements, read
+
+    with suppress(UnusableRequirements):  # The check of that key reports it.
+        if pins_in(read(full_path(findings.file, file)), "", {}).has_unpinned_torch:
+            cause = "torch is not pinned, so it may need a newer CUDA than the host's driver has"
+            findings.notice((*key_path, "requirements"), f"{cause}; pin it, or set min_cuda")
 
 
 def _check_reference(findings: Findings, key_path: Path, value: str, mapped: list[str]) -> None:

@@ -12,6 +12,18 @@ NEW_GPUS = (11.0, 800, "Ampere"), (11.8, 900, "Hopper"), (12.8, 1000, "Blackwell
 """The first release for each architecture, oldest first.  Ada is missing: it runs Ampere's code."""
 OLDEST_FOR_PYTORCH = 12.8, 750, "Turing"
 """PyTorch's builds drop GPUs before CUDA does: those for 12.8 lack Pascal, and since 2.11 Volta."""
+OF_TORCH = (
+    ((2, 15), 13.2),
+    ((2, 11), 13.0),
+    ((2, 8), 12.8),
+    ((2, 7), 12.6),
+    ((2, 5), 12.4),
+    ((2, 1), 12.1),
+    ((2, 0), 11.7),
+)
+"""The first version of torch whose wheels on PyPI depend on each CUDA release, newest first."""
+LAST_TORCH = {"cu118": (2, 7), "cu121": (2, 5), "cu124": (2, 6), "cu126": (2, 14), "cu128": (2, 11)}
+"""The last version in each of PyTorch's discontinued indexes.  A later one comes from PyPI."""
 
 _UNTAGGED_PYTORCH = re.compile(r"(docker\.io/)?pytorch/pytorch(:latest)?")
 """Matches the names of an image that has stayed at PyTorch 2.2.1 with CUDA 12.1."""
@@ -37,3 +49,13 @@ def release_in(image: str) -> tuple[float, float] | None:
 def is_pytorch(image: str) -> bool:
     """Return whether the image is named after PyTorch, as "vastai/pytorch:cuda-12.8.1-auto" is."""
     return "pytorch" in image.rpartition("/")[2].lower()
+
+
+def oldest_gpu(release: float) -> tuple[int, str] | None:
+    """Return the capability and name of a release's oldest architecture, if it has dropped any."""
+    return next(((least, name) for since, least, name in OLDEST_GPUS if release >= since), None)
+
+
+def first_unknown_gpu(release: float) -> tuple[int, str] | None:
+    """Return the capability and name of the first architecture that is too new for a release."""
+    return next(((least, name) for since, least, name in NEW_GPUS if release < since), None)

@@ -18,7 +18,7 @@ from cluster_reconciler.executors.machines import (
     Traits,
 )
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.vast import label, start
+from cluster_reconciler.executors.providers.vast import label, pins, start
 from cluster_reconciler.executors.providers.vast.accounts import USER, Accounts
 from cluster_reconciler.executors.providers.vast.api import (
     BILLING_PAGE,
@@ -383,8 +383,9 @@ def _diagnose(
     for group in groups:
         topic = f"offers for {group.group_id}"
         wanted = group.at_once
+        shape = pins.shape_to_rent(group.shape, group.boot)
         try:
-            prices = [offer.price or 0 for offer in search(group.shape)]
+            prices = [offer.price or 0 for offer in search(shape)]
         except ProviderError as error:
             yield _failed(topic, error)
             continue

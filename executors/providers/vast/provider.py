@@ -16,11 +16,14 @@ from cluster_reconciler.executors.providers.extras import require
 from cluster_reconciler.executors.providers.remote.machines.logins import IMAGE_PAUSE_S
 from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
 from cluster_reconciler.executors.providers.state_dir import default_state_dir, expanded
+from cluster_reconciler.executors.providers.vast import pins
 from cluster_reconciler.executors.providers.vast.requirements import NO_GANG, URL, expected_url
 from cluster_reconciler.executors.providers.vast.start import with_image_environment
 from cluster_reconciler.messages import (
     AttemptIdentity,
+    BootSpec,
     BootstrapSessionSpec,
+    DesiredNodeShape,
     Disposition,
     EndpointLookup,
     LeaseAbsent,
@@ -91,9 +94,14 @@ class VastProvider(MachinesProvider):
         secrets = (*secrets, *self._vast.account_keys())
         super().__init__(self._vast, kind=kind, python=python, secrets=secrets, **others)
         self._vast.warn = self._warn
+        self._leases.orders.shape_to_rent = self.shape_to_rent
 
     def _warn(self, topic: str, text: str | None) -> None:
         self._links.notices.warn(topic, text)  # The notices are replaced after this is made.
+
+    def shape_to_rent(self, shape: DesiredNodeShape, boot: BootSpec) -> DesiredNodeShape:
+        """Return `shape` with what the software in `boot` needs of a machine."""
+        return pins.shape_to_rent(shape, boot)
 
     def refuses(self, group: RunNodeGroupSpec) -> str | None:
         """Return why this group cannot run at Vast.ai, or None if it can."""

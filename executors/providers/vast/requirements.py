@@ -82,6 +82,9 @@ class VastOptions(Options, frozen=True):
     rent_max_traffic_price: str = ""
     rent_location: tuple[str, ...] = ()
     rent_exclude_hosts: tuple[str, ...] = ()
+    pinned_cuda: str = ""
+    pinned_torch_cuda: str = ""
+    """These two are in no spec.  `pins.py` adds them for a search."""
 
 
 class Requirement(Struct, frozen=True):
@@ -164,6 +167,7 @@ def requirements_of(shape: DesiredNodeShape, *, finishes_jobs: bool = False) -> 
             *_memory_in(models[0]),
             *_floors(shape, options, model),
             *_image_requirements(shape.image, options, model),
+            *_package_requirements(options, model),
             *(() if model else _USUAL),
         )
         searches.append(Requirements(model, disk, ports, options.spot, price, conditions))
@@ -266,21 +270,53 @@ def _image_requirements(image: str, options: VastOptions, model: str) -> Iterato
 
     if not options.min_cuda:
         yield needs(f"a driver for CUDA {lowest}", "cuda_max_good", "gte", lowest)
-    oldest = [(capability, name) for since, capability, name in cuda.OLDEST_GPUS if lowest >= since]
+    oldest = cuda.oldest_gpu(lowest)
     since, capability, name = cuda.OLDEST_FOR_PYTORCH
     # A user who names an older GPU may have a build of PyTorch that supports it.
-    if cuda.is_pytorch(image) and not model and lowest >= since and oldest[0][0] < capability:
+    needs_newer = cuda.is_pytorch(image) and not model and lowest >= since
+    if needs_newer and oldest and oldest[0] < capability:
         what = f"{name} or later"
         key = f"image (PyTorch for CUDA {lowest} needs {what}, unless gpu names a model)"
         yield Requirement(key, "compute_cap", "gte", capability, for_image=what)
     elif oldest:
-        capability, name = oldest[0]
+        capability, name = oldest
         yield needs(f"{name} or later", "compute_cap", "gte", capability)
     # A user who names a newer GPU may install the libraries for it in `setup`.
-    for since, capability, name in () if model else cuda.NEW_GPUS:
-        if highest < since:
-            yield needs(f"a GPU before {name}", "compute_cap", "lte", capability - 1)
-            break
+    if not model and (unknown := cuda.first_unknown_gpu(highest)):
+        capability, name = unknown
+        yield needs(f"a GPU before {name}", "compute_cap", "lte", capability - 1)
+
+
+def _package_requirements(options: VastOptions, model: str) -> Iterator[Requirement]:
+    """Yield the conditions under which a host can run the CUDA of `requirements` and `min_cuda`."""
+    if _AMD.search(model):
+        return
+    given = positive(options.min_cuda) or 0
+    pinned = positive(options.pinned_cuda) or 0
+    # Most code runs on any driver of its major release, so within that `min_cuda` decides.
+    if int(pinned) > int(given):
+        key = f"requirements (they need a driver for CUDA {pinned})"
+        yield Requirement(key, "cuda_max_good", "gte", pinned)
+    if oldest := cuda.oldest_gpu(pinned):
+        capability, name = oldest
+        key = f"requirements (CUDA {pinned} needs {name} or later)"
+        yield Requirement(key, "compute_cap", "gte", capability)
+    if model:
+        return
+    unless = "unless gpu names a model"
+    if oldest := cuda.oldest_gpu(given):
+        capability, name = oldest
+        key = f"min_cuda (CUDA {given} needs {name} or later, {unless})"
+        yield Requirement(key, "compute_cap", "gte", capability)
+    if of_torch := positive(options.pinned_torch_cuda):
+        since, capability, name = cuda.OLDEST_FOR_PYTORCH
+        if of_torch >= since:
+            key = f"requirements (PyTorch for CUDA {of_torch} needs {name} or later, {unless})"
+            yield Requirement(key, "compute_cap", "gte", capability)
+        if unknown := cuda.first_unknown_gpu(of_torch):
+            capability, name = unknown
+            key = f"requirements (PyTorch for CUDA {of_torch} needs a GPU before {name}, {unless})"
+            yield Requirement(key, "compute_cap", "lte", capability - 1)
 
 
 def _floors(shape: DesiredNodeShape, options: VastOptions, model: str) -> Iterator[Requirement]:

@@ -28,7 +28,7 @@ from cluster_reconciler.executors.providers.remote.machines.records import (
 from cluster_reconciler.executors.providers.remote.machines.timers import Timers, job_time
 from cluster_reconciler.executors.providers.remote.machines.unfit_hosts import UnfitHosts
 from cluster_reconciler.executors.providers.remote.pacing import CLOSED, NoTurn, Pacer
-from cluster_reconciler.executors.renting import Offer, without_limit
+from cluster_reconciler.executors.renting import Offer, ShapeToRent, without_limit
 from cluster_reconciler.messages import (
     AttemptIdentity,
     CreateDeferred,
@@ -239,6 +239,7 @@ class Orders:
 
     def __init__(self, records: LeaseRecords[R], timers: Timers) -> None:
         machines, links, self._held = records.machines, records.runner.links, records.held
+        self.shape_to_rent: ShapeToRent = lambda shape, _: shape
         self.avoided: Avoided = lambda _node: frozenset()
         self.unfit = UnfitHosts()
         self.starter: Callable[[AttemptIdentity, LogicalNodeSpec], Starter | None] | None = None
@@ -286,12 +287,13 @@ class Orders:
         if not (has_limit or self._timers.spending.has_total()):
             raise ProviderError(without_limit(spec.group_id), needs_user=True)
         avoided = self.avoided(identity.node)
+        shape = self.shape_to_rent(spec.shape, spec.boot)
         offer = None
         admitted = price_max if price_max < math.inf else 0.0
         while True:
             try:
                 if traits.sells:
-                    offer = self.market.best(spec.shape, avoided, price_max, needs_price=is_limited)
+                    offer = self.market.best(shape, avoided, price_max, needs_price=is_limited)
             except Throttled as error:
                 pause = min(error.error.retry_after or SEARCH, timedelta(seconds=RETRY_S))
                 return CreateDeferred(pause, admitted), Wait(f"the search for offers: {error}")
@@ -315,7 +317,7 @@ class Orders:
                     wait = Wait(f"{what} ({ahead} ahead)" if ahead else what)
                     return CreateDeferred(timedelta(seconds=seconds), price), wait
                 if offer is not None:
-                    self.market.take(offer, spec.shape)
+                    self.market.take(offer, shape)
                 self._granted[identity] = offer
                 self.refusals.tries(identity)
                 return None, None
@@ -354,6 +356,7 @@ class Orders:
         name = record.runner.ownership.name(record.identity)
         offer = self._granted.pop(identity)
         machines = self._machines
+        shape = self.shape_to_rent(spec.shape, spec.boot)
         has_begun = False
         try:
             order = None
@@ -364,16 +367,16 @@ class Orders:
             if offer is not None:
                 record.keeps_disk = keeps = self._timers.keeps_disk(spec) and not offer.is_spot
                 script = self._timers.script_for(spec, keeps_disk=keeps)
-                order = Order(name, tags, spec.shape, offer, script, keeps)
+                order = Order(name, tags, shape, offer, script, keeps)
             record.bill, record.settled_at = Bill(offer, datetime.now(UTC)), math.inf
             record.is_new = record.is_unconfirmed = has_begun = True
             unfit = self.unfit.of_run(identity.run_id)
-            arguments = name, tags, spec.shape, self.avoided(identity.node) | unfit, starter
+            arguments = name, tags, shape, self.avoided(identity.node) | unfit, starter
             machine = machines.rent(order) if order else machines.create(*arguments)
             record.machine, record.is_unconfirmed = machine, False
-            self.market.note_order(spec.shape, None)
+            self.market.note_order(shape, None)
         except ProviderError as error:
-            self.market.note_order(spec.shape, error)
+            self.market.note_order(shape, error)
             is_refused = isinstance(error, OfferGone | Throttled)
             if has_begun and not is_refused and error.error.disposition is not Disposition.DEFINITE:
                 raise  # The offer stays taken, since we may have rented it.
@@ -423,7 +426,8 @@ class Orders:
             passed = "budget.per_hour has room for"
         else:
             return
-        self.market.forget(spec.shape)  # Other prices may have risen too.
+        shape = self.shape_to_rent(spec.shape, spec.boot)
+        self.market.forget(shape)  # Other prices may have risen too.
         rise = f"has risen from {dollars(offer.price)} to {dollars(price)} per hour since its offer"
         reason = f"the price of machine {record.machine} {rise}, which is more than {passed}"
         advice = "if that repeats, raise the limit or try later"
