@@ -27,6 +27,7 @@ CONDA_SUFFIXES = ".yml", ".yaml"
 BYTES_MAX = 8 * 1024 * 1024
 """The size limit of all files together.  They travel in one message of at most 16 MiB."""
 FILES_MAX = 500
+DEPTH_MAX = 100
 REMEMBERED_MAX = 32
 UNREADABLE = "unreadable"
 """Stands for the digest of files that cannot be read."""
@@ -53,8 +54,9 @@ _VARIABLE = lazy_pattern(r"://[^\s/]*@|\$\{(\w+)\}")
 _CHANNEL_TOKEN = lazy_pattern(r"://[^\s/]+/t/([\w-]+)/")
 _CHANNEL_VARIABLE = lazy_pattern(r"://[^\s/]*@|/t/[^/]+/|\$\{?(\w+)")
 """Matches the login or token of a conda channel, which is skipped, or a variable."""
-_OWN_CODE = (
+OWN_CODE = (
     'remove it, and send your own code with `copy`; if that is in src/, set env.PYTHONPATH = "src"'
+    ', and if it has entry points, set setup = "pip install -e ."'
 )
 
 
@@ -151,6 +153,19 @@ def with_digest(digest: str, path: str) -> Packed | None:
     return _remembered.get(digest)
 
 
+def lines_of(packed: Packed) -> list[str]:
+    """Return the lines of all files in pip's format, also of conda's section `pip`."""
+    if packed.name == PROJECT:
+        return []
+    data = zlib.decompress(base64.b64decode(packed.data))
+    return [
+        line.strip()
+        for name, content in msgspec.json.decode(data, type=dict[str, bytes]).items()
+        if "/" not in name and not name.endswith(CONDA_SUFFIXES)
+        for line in content.decode().splitlines()
+    ]
+
+
 def installs_packages(command: str) -> bool:
     """Return whether a shell command plainly changes the packages of the active environment."""
     return bool(_INSTALLS.search(command))
@@ -172,6 +187,7 @@ class _Reader:
         self._folder = os.path.dirname(top)
         self._names: dict[str, str] = {}
         self._bytes_left = BYTES_MAX
+        self._depth = 0
         self.files: dict[str, bytes] = {}
         self.paths: list[str] = []
         self.passwords: list[str] = []
@@ -181,7 +197,14 @@ class _Reader:
     def add_requirements(self, path: str, name: str) -> None:
         """Add a requirements file, and everything local that it refers to."""
         self._names[os.path.realpath(path)] = name
+        if self._depth == DEPTH_MAX:
+            raise UnusableRequirements(
+                f"its `-r` lines form a chain of more than {DEPTH_MAX} files",
+                "run `uv pip compile FILE -o flat.txt`, and name that file",
+            )
+        self._depth += 1
         self._add_lines(self._text(path), path, name)
+        self._depth -= 1
 
     def add_conda(self) -> None:
         """Add an `environment.yml` as JSON, which a node can read without a library.
@@ -243,7 +266,7 @@ class _Reader:
         """Add the files and folders that a line names, and return the line with their new paths."""
         if _EDITABLE.match(line) and not _REPOSITORY.search(line):
             cause = f"`{line.strip()}` would tie the shared environment to one folder"
-            raise UnusableRequirements(cause, _OWN_CODE)
+            raise UnusableRequirements(cause, OWN_CODE)
         is_of_options = line.lstrip().startswith("-")  # After a package, `-f` begins some value.
         if match := (_INCLUDE if is_of_options else _PACKAGE).match(line):
             return self._with_new_path(line, match, file)
@@ -258,13 +281,13 @@ class _Reader:
         is_by_name = match.re is _PACKAGE and (not is_path or "://" in written)
         if match.re is _PACKAGE and self._is_in(re.sub(r"^file:(//)?", "", written)):
             raise UnusableRequirements(
-                f"`{line.strip()}` installs the project's own folder", _OWN_CODE
+                f"`{line.strip()}` installs the project's own folder", OWN_CODE
             )
         if is_by_name or _OF_THE_NODE.match(written):
             return line
         path = self._find(written, file)
         if match.re is _PACKAGE and os.path.isdir(path):
-            raise UnusableRequirements(f"`{line.strip()}` installs a folder", _OWN_CODE)
+            raise UnusableRequirements(f"`{line.strip()}` installs a folder", OWN_CODE)
         name = self._names.get(os.path.realpath(path))
         if name is None:
             number = len(self._names)

@@ -13,7 +13,10 @@ from cluster_reconciler.actors.cli.usage import PROGRAM
 from cluster_reconciler.actors.control import PROJECT_FILE
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs
 from cluster_reconciler.actors.control.run_dir.folder import run_folders
+from cluster_reconciler.actors.shapes.checks.requirements import files_in
 from cluster_reconciler.actors.shapes.syntax.command_words import expandable, is_code
+from cluster_reconciler.executors.requirements import UnusableRequirements
+from cluster_reconciler.executors.text import printable
 
 _COMMAND = 'while true; do echo "$GREETING from $CLUSTER_RECONCILER_NODE"; sleep 5; done'
 _JOB_COMMAND = 'echo "hello from $CLUSTER_RECONCILER_NODE"'
@@ -23,6 +26,7 @@ _HEAD = """\
 
 name = "{name}"  # each project needs a name of its own
 """
+_REQUIREMENTS = '# requirements = "{}"   # a Python environment, built once on each host\n'
 _SERVICE = """
 # A group is a number of identical nodes: worker-0, worker-1 and so on.
 [groups.worker]
@@ -33,6 +37,7 @@ restart_on = "same-machine"  # a command that ends starts again where its files 
 env = {{ GREETING = "hello" }}
 # Beside PATH, HOME and the like, a node gets only the variables that are named here.  To pass on
 # one of yours, or the content of a file, write API_KEY = "env:MY_API_KEY" or "file:key.txt".
+{requirements}\
 # ready = {{ output = "hello" }}   # when a node is running; or port = 8000, or command = "..."
 # stop_time = "10s"              # how long it may take to end after TERM, before it is killed
 # max_unavailable = 1            # a change replaces so many nodes at a time, not all at once
@@ -57,7 +62,7 @@ workdir = "."                # runs in this folder, so its results stay here
 # require_outputs = true     # a job that exits with 0 but lacks its outputs has failed
 # max_failures = 3           # once so many tasks of a sweep have failed, the rest are skipped
 
-# requirements = "requirements.txt"   # a Python environment, built once on each host
+{requirements}\
 # inputs = {{ data = "data" }}   # what it reads: after an edit there, `up --stale` runs it again
 # time_limit = "12h"         # of one try
 # Beside PATH, HOME and the like, a node gets only the variables that are named here:
@@ -72,15 +77,33 @@ def init(options: Options, output: Output) -> int:
     typed = words[0] if len(words) == 1 else _line_of(words)
     command = typed or (_JOB_COMMAND if options.job else _COMMAND)
     written = json.dumps(command, ensure_ascii=False).replace("\x7f", "\\u007f")
+    found = files_in(Path.cwd())
+    # The line stays a comment, since the command may rely on the environment that is active now.
+    line = _REQUIREMENTS.format(next(iter(found), "requirements.txt"))
     try:
         with open(PROJECT_FILE, "x", encoding="utf-8") as file:
             text = _HEAD + (_JOB if options.job else _SERVICE)
-            file.write(text.format(name=_project_name(), command=written))
+            file.write(text.format(name=_project_name(), command=written, requirements=line))
     except FileExistsError:
         output.inform(f"{PROJECT_FILE} is there already: edit it, or move it away and try again")
         return INVALID
     output.data(f"{PROJECT_FILE} is written; `{PROGRAM} up --logs` runs it and shows its output")
+    for text in _advice_on(found):
+        output.inform(printable(text))
     return DONE
+
+
+def _advice_on(found: dict[str, UnusableRequirements | None]) -> list[str]:
+    """Return the lines that tell how to use the project's lists of packages."""
+    lines = []
+    for index, (name, problem) in enumerate(found.items()):
+        if problem:
+            lines.append(f"`requirements` cannot use {name} yet: {problem.cause}; {problem.remedy}")
+        elif index == 0:
+            lines.append(f"to install {name} on each host, uncomment the line `requirements`")
+        else:
+            lines.append(f"that line may name {name} instead")
+    return lines
 
 
 def _line_of(words: list[str]) -> str:

@@ -20,7 +20,7 @@ from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.executors.kinds.key import Path, entries
 from cluster_reconciler.executors.kinds.paths import HOME, full_path
 from cluster_reconciler.executors.node.globs import covers, may_match_in
-from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
+from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE, is_controller
 from cluster_reconciler.executors.redaction.secret_references import (
     ReferenceUnresolved,
     read_env_file,
@@ -93,30 +93,57 @@ def judge_requirements(document: Document, checked: Checked, *, is_needed: bool)
             key_path = ("providers", group.provider, "requirements")
         if document.has_fault(key_path) or not (file := requirements_of(document.file, group)):
             continue
+        from cluster_reconciler.actors.shapes.checks import requirements as checks
         from cluster_reconciler.executors import requirements
 
         if checked.providers[group.provider].kind == "docker":
             remedy = "install the packages in the image or in `setup`, and remove requirements"
             document.conflict(key_path, "on Docker the image is the environment", remedy)
             continue
-        if requirements.installs_packages(group.of_lifecycle("setup") or ""):
+        setup = group.of_lifecycle("setup") or ""
+        command = group.short.get("command") or group.boot.start_swactor_command
+        if requirements.installs_packages(setup):
             text = "setup installs packages, so each node builds an environment of its own"
             remedy = "to share one, list them in this file, and send your own code with `copy`"
             document.caution(key_path, f"{text}; {remedy}", LoggedNotice)
-        elif requirements.installs_packages(
-            group.short.get("command") or group.boot.start_swactor_command
-        ):
+        elif requirements.installs_packages(command):
             text = "the command installs packages into the environment, which other jobs use too"
             remedy = "list them in this file, or install them in `setup`"
             document.caution(key_path, f"{text}; {remedy}", LoggedNotice)
         try:
-            requirements.read(file)
+            lines = checks.checked_lines(file)
         except requirements.UnusableRequirements as unusable:
             cause, remedy = printable(unusable.cause), unusable.remedy
-            if is_needed:
+            if is_needed and not _may_be_in_use(file, checked):
                 document.conflict(key_path, cause, remedy)
             else:
-                document.notice(key_path, f"{cause}; {remedy}")
+                document.caution(key_path, f"{cause}; {remedy}", LoggedNotice)
+            continue
+        folder = folder_of("copy", checked, path)[1] or folder_of("workdir", checked, path)[1]
+        notices = [*checks.notices_on_lines(lines, folder and full_path(document.file, folder))]
+        notices += checks.notices_on_command(f"{setup}\n{command}")
+        for text in notices:
+            document.caution(key_path, printable(text), LoggedNotice)
+
+
+def _may_be_in_use(file: str, checked: Checked) -> bool:
+    """Return whether a stored run may have these requirements, exactly as they are now.
+
+    An older release has accepted them then, and a refusal would leave the run without a reconciler.
+    """
+    from cluster_reconciler.executors import requirements
+    from cluster_reconciler.executors.provider import ProviderError
+    from cluster_reconciler.executors.providers.state_dir import default_state_dir
+
+    digest = requirements.digest_of(file)
+    if digest == requirements.UNREADABLE:
+        return False
+    if checked.file.controller and not is_controller():
+        return True  # The controller has the store, and checks the file again.
+    with suppress(OSError, ProviderError):
+        stores = default_state_dir().glob("runs/*/store.json")
+        return any(digest.encode() in store.read_bytes() for store in stores)
+    return False
 
 
 def _judge_task_inputs(document: Document, checked: Checked, path: Path) -> None:

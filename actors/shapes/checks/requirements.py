@@ -1,0 +1,167 @@
+"""Finds the reasons why `requirements` would give a job other software than its user means.
+
+These checks are not the reader's, because a file that fails them must keep its digest: a stored
+run may be using it.
+"""
+
+import os
+import re
+import tomllib
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+from urllib.parse import unquote
+
+from cluster_reconciler.executors import requirements
+from cluster_reconciler.executors.requirements import LOCK, OWN_CODE, PROJECT, UnusableRequirements
+from cluster_reconciler.executors.text import some
+
+_USUAL_FILES = PROJECT, "environment.yml", "environment.yaml", "requirements.txt"
+"""In order of preference: a lock pins everything, and conda's file often includes pip's."""
+_EXPORT_POETRY = (
+    "run `poetry export --without-hashes -o requirements.txt`, which needs poetry-plugin-export, "
+    "and name that file"
+)
+_INSTEAD_OF = {LOCK: f"name the {PROJECT} beside it", "poetry.lock": _EXPORT_POETRY}
+_GIT_URL = r"\bgit\+\w+://[^/\s]*(?P<path>/[^\s@#?;]+)(@(?P<revision>[^\s#?;]+))?"
+_PINNED = r"[0-9a-fA-F]{7,64}|v?\d+\.\d+\.\d+|\$\{\w+\}"
+"""Matches a commit, a release's tag, or a variable, whose value chooses the environment."""
+_OTHER_PYTHON = (
+    r"(?im)(?:^|[;&|({]|\b(?:then|do|else) )[ \t]*("
+    r"(?:module +(?:load|add)|ml) [^\n;&|#]*?"
+    r"(?:python|conda|miniforge|mamba|torch|tensorflow|scipy)[\w./+-]*"
+    r"|(?:conda|mamba|micromamba|source) +activate\b"
+    r"|(?:source|\.) +(?!\S*VIRTUAL_ENV)\S*bin/activate\b)"
+)
+
+
+def checked_lines(file: str) -> list[str]:
+    """Check the file, and return its lines for pip.
+
+    Raises UnusableRequirements if nodes would fail to install it, or install the wrong packages.
+    """
+    path = Path(file)
+    if path.name in _INSTEAD_OF:
+        raise UnusableRequirements(f"{path.name} cannot be installed alone", _INSTEAD_OF[path.name])
+    if path.name == PROJECT:
+        _check_project(path)
+    lines = requirements.lines_of(requirements.read(file))
+    for line in lines:
+        if re.match(r"[\w.-]+=\d|@EXPLICIT", line):
+            cause = f"{_shown(line)} is in conda's format, which pip cannot read"
+            raise UnusableRequirements(cause, "write NAME==VERSION, or name an environment.yml")
+    return lines
+
+
+def _check_project(path: Path) -> None:
+    project = _text(path)
+    lock = _text(path.with_name(LOCK))
+    of_poetry = _table(project, "tool", "poetry", "dependencies").keys() - {"python"}
+    has_packages = _table(project, "project").get("dependencies") or lock.count("[[package]]") > 1
+    if of_poetry and not has_packages:
+        cause = "its dependencies are in [tool.poetry], which uv does not read"
+        raise UnusableRequirements(cause, _EXPORT_POETRY)
+
+    from cluster_reconciler.actors.shapes.checks.uv_lock import outdated_packages  # noqa: PLC0415  # slow
+
+    if names := outdated_packages(project, lock):
+        cause = f"{LOCK} is outdated: it differs from {PROJECT} in {some([*names], 3)}"
+        raise UnusableRequirements(cause, "run `uv lock`")
+
+
+def notices_on_lines(lines: list[str], code_folder: str) -> Iterator[str]:
+    """Yield a notice for each kind of doubtful line.  `code_folder` is the job's, if it has one."""
+    unpinned: list[str] = []
+    missing: list[str] = []
+    for line in lines:
+        if url := re.search(_GIT_URL, line):
+            if code_folder and _is_code_in(Path(code_folder), line, url["path"]):
+                cause = f"{_shown(line)} installs this project from Git, without your edits"
+                yield f"{cause}; {OWN_CODE}"
+            elif not re.fullmatch(_PINNED, url["revision"] or ""):
+                unpinned.append(_shown(line))
+        elif local := re.search(r"\bfile://(/[^\s#;\[]*)", line):
+            path = unquote(local[1])
+            if "${" not in path and not os.path.exists(path):
+                missing.append(_shown(line))
+    if unpinned:
+        cause = f"each host keeps the commit that it first gets for {some(unpinned, 2)}"
+        yield f"{cause}; pin one, as in git+URL@COMMIT"
+    if missing:
+        cause = f"this machine lacks the path in {some(missing, 2)}"
+        remedy = "write the file with `pip list --format=freeze`, or name an environment.yml"
+        yield f"{cause}; if the hosts lack it too, {remedy}"
+
+
+def notices_on_command(command: str) -> Iterator[str]:
+    """Yield a notice if a shell command plainly switches to another Python."""
+    if match := re.search(_OTHER_PYTHON, command):
+        yield (
+            f"`{match[1]}` puts another Python's packages before those of this file; remove it, "
+            "and if you need that Python, set env.CLUSTER_RECONCILER_PYTHON to its full path"
+        )
+
+
+def files_in(folder: Path) -> dict[str, UnusableRequirements | None]:
+    """Return the files that list a project's packages, the best first, each with its problem."""
+    project = _text(folder / PROJECT)
+    found: dict[str, UnusableRequirements | None] = {}
+    for name in _USUAL_FILES:
+        if not os.path.isfile(folder / name):
+            continue
+        if name == PROJECT and not _lists_packages(project):
+            continue
+        try:
+            checked_lines(str(folder / name))
+            found[name] = None
+        except UnusableRequirements as unusable:
+            found[name] = unusable
+    return dict(sorted(found.items(), key=lambda item: item[1] is not None))
+
+
+def _lists_packages(project: str) -> bool:
+    """Return whether a `pyproject.toml` has dependencies, and not only the settings of tools."""
+    table = _table(project, "project")
+    is_dynamic = "'dependencies'" in str(table.get("dynamic"))
+    return bool(table.get("dependencies") or is_dynamic or _table(project, "tool", "poetry"))
+
+
+def _is_code_in(folder: Path, line: str, url_path: str) -> bool:
+    """Return whether the folder has the source of the package that a line takes from Git."""
+    repository = url_path.strip("/").removesuffix(".git")
+    remote = rf"\[remote [^\[]*[:/]{re.escape(repository)}(\.git)?/?\n"
+    if re.search(remote, _text(folder / ".git/config")):
+        return True
+    named = re.search(r"[#&]egg=([\w.-]+)", line) or re.match(r"([\w.-]+)(\[.*\])? *@", line)
+    name = _as_module(named[1] if named else os.path.basename(repository))
+    if name == _as_module(str(_table(_text(folder / PROJECT), "project").get("name"))):
+        return True
+    return any(os.path.exists(top / name / "__init__.py") for top in (folder, folder / "src"))
+
+
+def _as_module(name: str) -> str:
+    return re.sub(r"[-_.]+", "_", name).lower()
+
+
+def _shown(line: str) -> str:
+    """Quote a line without the login and query of its URL, which may be secret."""
+    return "`" + re.sub(r"(?<=://)[^\s/]*@|\?[^\s#]*", "", line) + "`"
+
+
+def _text(path: Path) -> str:
+    """Return the text of a file, or "" if it is missing, unreadable or too large."""
+    with suppress(OSError):
+        if path.is_file() and path.stat().st_size <= requirements.BYTES_MAX:
+            return path.read_text("utf-8-sig", "replace")
+    return ""
+
+
+def _table(toml: str, *keys: str) -> dict[str, Any]:
+    """Return a nested table of a TOML text, or an empty one if there is none."""
+    with suppress(ValueError, LookupError, TypeError):
+        table = tomllib.loads(toml)
+        for key in keys:
+            table = table[key]
+        return {**table}
+    return {}

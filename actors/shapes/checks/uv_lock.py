@@ -1,0 +1,181 @@
+"""Compares a `uv.lock` with its `pyproject.toml`, without uv or a network.
+
+Nodes install a lock as it is, so nothing else notices an edit that was never locked.  The lock
+repeats the requirements from which it was made.  uv rewrites their markers, so both sides are
+compared by what they ask for on some usual machines.
+"""
+
+import re
+import tomllib
+from collections.abc import Iterator
+from functools import lru_cache
+from typing import Any
+from urllib.parse import parse_qsl, unquote, urlsplit
+
+from packaging.markers import Marker
+from packaging.requirements import Requirement
+from packaging.specifiers import SpecifierSet
+from packaging.utils import canonicalize_name
+
+_Table = dict[str, Any]
+_Machine = dict[str, str]
+"""The values of the variables in markers."""
+_PLATFORMS = (
+    {"sys_platform": "linux", "platform_system": "Linux", "platform_machine": "x86_64"},
+    {"sys_platform": "linux", "platform_system": "Linux", "platform_machine": "aarch64"},
+    {"sys_platform": "darwin", "platform_system": "Darwin", "platform_machine": "arm64"},
+)
+_OWN_ENTRY = r'(?m)^source = \{ (editable|virtual) = "\." \}'
+
+
+@lru_cache(maxsize=4)
+def outdated_packages(project_text: str, lock_text: str) -> tuple[str, ...]:
+    """Return the packages whose requirements have certainly changed since the lock was made."""
+    head, *entries = lock_text.split("\n[[package]]")  # Parsing all would take a second.
+    own_entry = next((entry for entry in entries if re.search(_OWN_ENTRY, entry)), "")
+    names: set[str] = set()
+    try:
+        project = tomllib.loads(project_text)
+        lock = tomllib.loads(f"{head}\n[package]{own_entry}")
+        settings = project.get("tool", {}).get("uv", {})
+        for lines, locked in _lists(project, lock, settings):
+            names.update(_differences(lines, locked, settings, _machines(lock)))
+    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        return ()  # uv accepts more than the standards do, and reports what it cannot read.
+    return tuple(sorted(names - {lock["package"].get("name")}))
+
+
+def _lists(
+    project: _Table, lock: _Table, settings: _Table
+) -> Iterator[tuple[list[str], list[_Table]]]:
+    """Yield each static list of requirements in the project, with the lock's copy of it."""
+    own = lock["package"]
+    if "metadata" not in own and any(key.endswith("dependencies") for key in own):
+        return  # This form of the lock has no copies.
+    manifest = lock.get("manifest", {})
+    for key, copy in ("override", "overrides"), ("constraint", "constraints"):
+        yield settings.get(f"{key}-dependencies", []), manifest.get(copy, [])
+
+    metadata = own.get("metadata", {})
+    groups = _by_name(project.get("dependency-groups", {}))
+    locked_groups = metadata.get("requires-dev") or manifest.get("dependency-groups", {})
+    has_copies = own or locked_groups  # Without [project], an old uv has merged the groups.
+    for name in {*groups, *locked_groups, "dev"} if has_copies else ():
+        lines = [*_lines_of(name, groups)]
+        if name == "dev":
+            lines += settings.get("dev-dependencies", [])
+        yield lines, locked_groups.get(name, [])
+
+    table = project.get("project", {})
+    dynamic = table.get("dynamic", [])
+    is_left_to_poetry = "dependencies" not in table and "poetry" in project.get("tool", {})
+    if not own or "dependencies" in dynamic or is_left_to_poetry:
+        return
+    lines = table.get("dependencies", [])
+    locked = metadata.get("requires-dist", [])
+    # A build backend may replace the project's own name with the packages of its extras.
+    if all(canonicalize_name(Requirement(line).name) != own["name"] for line in lines):
+        plain = [line for line in lines if not _extras_in(line)]
+        yield plain, [entry for entry in locked if not _extras_in(entry.get("marker", ""))]
+    if "optional-dependencies" not in dynamic:
+        extras = table.get("optional-dependencies", {}).values()
+        yield [*lines, *(line for extra in extras for line in extra)], locked
+
+
+def _by_name(table: _Table) -> _Table:
+    return {canonicalize_name(name): value for name, value in table.items()}
+
+
+def _lines_of(group: str, groups: _Table) -> Iterator[str]:
+    for entry in groups.get(canonicalize_name(group), []):
+        if isinstance(entry, str):
+            yield entry
+        else:
+            yield from _lines_of(entry["include-group"], groups)
+
+
+def _machines(lock: _Table) -> list[_Machine]:
+    """Return each usual platform with each Python that the lock is for."""
+    allowed = SpecifierSet(lock["requires-python"])
+    versions = [f"3.{minor}.99" for minor in range(8, 17)]
+    versions += (bound.version.removesuffix(".*") for bound in allowed)
+    return [
+        {**platform, "python_full_version": full, "python_version": ".".join(full.split(".")[:2])}
+        for full in allowed.filter(versions)
+        for platform in _PLATFORMS
+    ]
+
+
+def _differences(
+    lines: list[str], locked: list[_Table], settings: _Table, machines: list[_Machine]
+) -> Iterator[str]:
+    """Yield the name of each requirement that the other side lacks on one of the machines."""
+    found: dict[tuple[Any, ...], set[int]] = {}
+    for entry in locked:
+        found.setdefault(_key(entry), set()).update(_where(entry.get("marker", ""), machines))
+    unexplained = {key: {*places} for key, places in found.items()}
+    for requirement in map(Requirement, lines):
+        wanted = _where(str(requirement.marker or ""), machines)
+        missing = {*wanted}
+        keys = found.keys() & map(_key, _possible_entries(requirement, settings))
+        for key in keys:
+            missing -= found[key]
+            unexplained[key] -= wanted
+        # A group's own `requires-python` narrows the markers of its packages.
+        is_narrowed = "dependency-groups" in settings and bool(keys)
+        if missing and not is_narrowed:
+            yield canonicalize_name(requirement.name)
+    yield from (key[0] for key, places in unexplained.items() if places)
+
+
+def _extras_in(marker: str) -> list[str]:
+    return re.findall(r"""extra *== *['"]([^'"]+)""", marker)
+
+
+def _where(marker: str, machines: list[_Machine]) -> set[int]:
+    """Return the indexes of the machines on which a marker holds, with some extra or without."""
+    if re.fullmatch(r"(extra == '[^']+')?", marker):
+        return {*range(len(machines))}
+    parsed = Marker(marker)
+    return {
+        index
+        for extra in ("", *_extras_in(marker))
+        for index, machine in enumerate(machines)
+        if parsed.evaluate({**machine, "extra": extra})
+    }
+
+
+def _possible_entries(requirement: Requirement, settings: _Table) -> Iterator[_Table]:
+    """Yield what uv may write for a requirement, depending on which of its sources applies."""
+    name = canonicalize_name(requirement.name)
+    entry = {"name": name, "extras": requirement.extras, "specifier": str(requirement.specifier)}
+    sources = _by_name(settings.get("sources", {})).get(name, [])
+    if isinstance(sources, dict):
+        sources = [sources]
+    indexes = {index.get("name"): index["url"] for index in settings.get("index", [])}
+    for source in sources:
+        yield {**entry, **source, "index": indexes[source["index"]] if "index" in source else ""}
+    is_conditional = all(source.keys() & {"marker", "extra", "group"} for source in sources)
+    if is_conditional or settings.get("no-sources") or settings.get("no-sources-package"):
+        url = requirement.url or ""
+        yield {**entry, "git" if url.startswith("git+") else "url": url}
+
+
+def _key(entry: _Table) -> tuple[Any, ...]:
+    """Return the name, extras and origin of a requirement, without regard to their spelling."""
+    package = entry["name"], frozenset(map(canonicalize_name, entry.get("extras", ())))
+    if "git" in entry:
+        url = urlsplit(entry["git"])
+        path, _, revision = url.path.partition("@")
+        options = {**dict(parse_qsl(url.query.replace("+", "%2B"))), **entry}
+        named = (options[key] for key in ("rev", "tag", "branch") if key in options)
+        repository = path.rstrip("/").removesuffix(".git").lower()
+        return *package, repository, next(named, unquote(revision))
+    file = unquote(urlsplit(entry.get("url") or entry.get("path", "")).path)
+    if file.endswith((".whl", ".tar.gz", ".zip")):
+        return *package, file.rpartition("/")[2]
+    if file or entry.keys() & {"directory", "editable", "virtual", "workspace"}:
+        return package
+    index = urlsplit(entry.get("index", ""))
+    index_path = index.path.rstrip("/") if index.hostname else ""
+    return *package, SpecifierSet(entry.get("specifier", "")), index_path

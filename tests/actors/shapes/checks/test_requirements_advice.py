@@ -1,0 +1,140 @@
+"""What `validate` and `init` say about a project's lists of packages."""
+
+import subprocess
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from cluster_reconciler import load_shape
+from cluster_reconciler.actors.cli.main import main
+from cluster_reconciler.actors.shapes.shape_file import load
+from cluster_reconciler.actors.store.file import Stored
+from cluster_reconciler.executors.providers.state_dir import default_state_dir
+
+PIP = {"requirements.txt": "tiny"}
+CONDA = "channels: [conda-forge]\ndependencies:\n- python\n- pip\n- pip:\n  - {}\n"
+PROJECT = {"pyproject.toml": '[project]\nname = "my-lab"\ndependencies = ["tiny==1"]'}
+POETRY = {"pyproject.toml": '[tool.poetry.dependencies]\ntiny = "^1"'}
+LOCK = (
+    'requires-python = ">=3.9"\n[[package]]\nname = "my-lab"\nsource = { virtual = "." }\n'
+    '[package.metadata]\nrequires-dist = [{ name = "tiny", specifier = "==1" }]'
+)
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    (tmp_path / "project").mkdir()
+    monkeypatch.chdir(tmp_path / "project")
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+
+
+def write(files):
+    for name, text in files.items():
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text(text)
+
+
+def loading(files, command="true"):
+    """Load a shape file whose `requirements` is the first of the files."""
+    keys = f"command = '{command}'\nrequirements = '{next(iter(files))}'"
+    write({**files, "cluster.toml": f"[groups.w]\ncopy = '.'\nshell = 'bash -l'\n{keys}"})
+    return load("cluster.toml")
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(
+    ("name", "form"), [("a.txt", "{}"), ("a.yml", CONDA)], ids=["pip", "conda"]
+)
+@pytest.mark.parametrize(
+    ("line", "advice"),
+    [
+        ("-e git+https://h/x.git@0123abc#egg=My_Lab", 'setup = "pip install -e ."'),
+        ("lab @ git+https://h/x@0123abc", "without your edits"),
+        ("-e git+ssh://git@h/me/repo.git@0123abc#egg=other", "without your edits"),
+        ("lib @ git+https://me:secret@h/lib@main", "`lib @ git+https://h/lib@main`; pin one"),
+        ("git+ssh://git@h/lib.git", "pin one"),
+        ("lib @ file:///croot/lib_1/work", "pip list --format=freeze"),
+        ("lib @ git+https://h/lib@0123abc#subdirectory=a", None),
+        ("lib @ file:///usr", None),
+    ],
+)
+def test_a_doubtful_line_gets_a_notice(name, form, line, advice):
+    subprocess.run(["git", "init", "-q"], check=True)
+    subprocess.run(["git", "remote", "add", "origin", "git@h:me/repo.git"], check=True)
+    write({**PROJECT, "src/lab/__init__.py": ""})
+
+    cautions = loading({name: form.format(line)}).cautions
+
+    assert [advice in caution.text for caution in cautions] == ([True] if advice else [])
+    assert main(["validate", "--strict"]) == 0
+
+
+@pytest.mark.parametrize(
+    ("start", "notices"),
+    [
+        ("module load python", 1),
+        ("module purge; ml GCC Python/3.11", 1),
+        ("conda activate lab", 1),
+        (". .venv/bin/activate", 1),
+        ("module load cuda", 0),
+        ("echo module load python", 0),
+    ],
+)
+def test_a_command_that_switches_to_another_python_gets_a_notice(start, notices):
+    cautions = loading(PIP, f"{start} && python -V").cautions
+
+    assert sum("CLUSTER_RECONCILER_PYTHON" in caution.text for caution in cautions) == notices
+
+
+@pytest.mark.parametrize(
+    ("files", "advice"),
+    [
+        ({"uv.lock": LOCK}, "name the pyproject.toml"),
+        ({"poetry.lock": ""}, "poetry export"),
+        (POETRY, "poetry export"),
+        ({**POETRY, "uv.lock": "version = 1"}, "poetry export"),
+        ({"requirements.txt": "numpy=1.26=py311_0"}, "environment.yml"),
+        ({f"{n}.txt": f"-r {n + 1}.txt" for n in range(600)}, "uv pip compile"),
+    ],
+)
+def test_a_file_that_no_node_could_use_is_refused(files, advice):
+    [fault] = loading(files).faults
+
+    assert advice in str(fault)
+
+
+def test_an_outdated_lock_is_accepted_only_as_a_stored_run_has_it():
+    assert loading({**PROJECT, "uv.lock": LOCK.replace("==1", "==2")}).faults
+    shape = load("cluster.toml", needs_inputs=False).loaded.shape
+    store = default_state_dir() / "runs/1-abcdef/store.json"
+
+    write({store: msgspec.json.encode(Stored(shape)).decode()})
+
+    assert load("cluster.toml", starts=True).loaded.shape == shape
+    assert loading({**PROJECT, "uv.lock": LOCK.replace("==1", "==3")}).faults
+
+
+@pytest.mark.parametrize("options", [[], ["--job"]])
+@pytest.mark.parametrize(
+    ("files", "chosen", "advice"),
+    [
+        ({"pyproject.toml": "[tool.ruff]", "uv.lock": ""}, "requirements.txt", "uncomment"),
+        (PROJECT, "requirements.txt", "run `uv lock`"),
+        (POETRY, "requirements.txt", "poetry export"),
+        ({**PROJECT, "uv.lock": LOCK}, "pyproject.toml", "requirements.txt instead"),
+        ({"environment.yml": CONDA.format("a")}, "environment.yml", "uncomment"),
+        ({"environment.yaml": CONDA.format("a")}, "environment.yaml", "uncomment"),
+    ],
+)
+def test_init_suggests_the_best_file_that_works(capsys, options, files, chosen, advice):
+    write({**PIP, **files})
+    file = Path("cluster.toml")
+
+    assert main(["init", *options]) == 0
+
+    assert advice in capsys.readouterr().err
+    assert "\nrequirements" not in file.read_text()
+    file.write_text(file.read_text().replace("# requirements", "requirements"))
+    [group] = load_shape(file).shape.groups
+    assert Path(group.boot.lifecycle.requirements).name == chosen

@@ -1,0 +1,91 @@
+"""A lock that no longer fits its project is refused, and one that fits never is."""
+
+import subprocess
+
+import pytest
+
+from cluster_reconciler import Group, ShapeFileError
+from cluster_reconciler.actors.shapes.checks.uv_lock import outdated_packages
+from tests.kits.wheels import UV, wheel
+
+PROJECT = """
+[project]
+name = "My_Lab"
+version = "1"
+requires-python = ">=3.9"
+dependencies = ["Tiny_One[Fast] (<2, >=1.0.0)", "old; python_version <= '3.10'", "own"]
+optional-dependencies = { Plots = ["plot==1"], all = ["my-lab[plots]"] }
+[dependency-groups]
+Lint = ["lint>=1; platform_system == 'Linux'", "never; python_version < '3'"]
+dev = [{ include-group = "lint" }]
+[tool.uv]
+no-index = true
+find-links = ["wheels"]
+constraint-dependencies = ["limited<3"]
+sources.own = { path = "./wheels/own-1.0-py3-none-any.whl" }
+"""
+
+
+@pytest.fixture(scope="module")
+def locked(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("locked")
+    for name in "tiny_one", "old", "own", "plot", "lint":
+        wheel(folder / "wheels", name)
+    (folder / "pyproject.toml").write_text(PROJECT)
+    subprocess.run([UV, "lock", "-q", "--offline", "--no-cache"], cwd=folder, check=True)
+    return folder
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(
+    ("old", "new", "names"),
+    [
+        ("", "", ()),
+        ("Tiny_One[Fast] (<2, >=1.0.0)", "tiny.one[fast]>=1,<2", ()),
+        ("<= '3.10'", "< '3.11'", ()),
+        ("\ndependencies =", '\ndynamic = ["dependencies"]\n#', ()),
+        ("<2", "<3", ("tiny-one",)),
+        ("[Fast]", "", ("tiny-one",)),
+        ("'3.10'", "'3.11'", ("old",)),
+        (', "own"', "", ("own",)),
+        ('"own"', '"own", "plot==1"', ("plot",)),
+        ("own-1.0", "own-2.0", ("own",)),
+        ("plot==1", "plot==2", ("plot",)),
+        ('{ include-group = "lint" }', "", ("lint",)),
+        ("limited<3", "limited<2", ("limited",)),
+    ],
+)
+def test_only_an_edit_that_changes_a_requirement_outdates_the_lock(locked, old, new, names):
+    assert outdated_packages(PROJECT.replace(old, new), (locked / "uv.lock").read_text()) == names
+
+
+@pytest.mark.process
+def test_an_edited_pin_is_refused_also_with_a_dynamic_version(locked):
+    edited = PROJECT.replace('version = "1"', 'dynamic = ["version"]').replace("<2", "<3")
+    (locked / "pyproject.toml").write_text(edited)
+
+    with pytest.raises(ShapeFileError, match=r"in tiny-one.*run `uv lock`"):
+        Group("w", command="true", requirements=locked / "pyproject.toml")
+
+
+@pytest.mark.parametrize(
+    ("line", "settings", "entry"),
+    [
+        ("a @ git+https://h/a.git@ONE", "", 'git = "https://h/a.git?rev=ONE"'),
+        ("a>1", 'sources.a = { git = "https://h/a", tag = "ONE" }', 'git = "https://h/a?tag=ONE"'),
+        (
+            "a",
+            'sources.a.index = "gpu"\nindex = [{ name = "gpu", url = "https://h/ONE/" }]',
+            'index = "https://h/ONE"',
+        ),
+    ],
+)
+def test_another_revision_or_index_outdates_the_lock(line, settings, entry):
+    project = f'project.dependencies = ["{line}"]\n[tool.uv]\n{settings}'
+    lock = (
+        'requires-python = ">=3.9"\n[[package]]\nname = "lab"\nsource = { virtual = "." }\n'
+        f'[package.metadata]\nrequires-dist = [{{ name = "a", {entry} }}]'
+    )
+
+    assert outdated_packages(project, lock) == ()
+    assert outdated_packages(project.replace("ONE", "TWO"), lock) == ("a",)
