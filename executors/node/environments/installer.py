@@ -8,8 +8,10 @@ import re
 import subprocess
 import zlib
 from base64 import b64decode
+from collections.abc import Callable
 from pathlib import Path
 
+from cluster_reconciler.executors.node.environments.advice import on_network
 from cluster_reconciler.executors.node.environments.marker import BuildFailed
 
 ERROR_LINES = 6
@@ -44,10 +46,13 @@ def python_version(folder: str) -> str | None:
     return subprocess.run(words, capture_output=True, text=True, check=False).stdout.strip() or None
 
 
-def run(*words: str, error_start: str = "(?i)error|\u00d7") -> None:
+def run(
+    *words: str, error_start: str = "(?i)error|\u00d7", advise: Callable[[str], str] = on_network
+) -> None:
     """Run an installer, and pass its output on.
 
-    Raises BuildFailed, which quotes from the first line that matches `error_start`.
+    Raises BuildFailed, which quotes from the first line that matches `error_start`, and adds what
+    `advise` makes of the whole output.
     """
     lines: list[str] = []
     with subprocess.Popen(
@@ -60,12 +65,14 @@ def run(*words: str, error_start: str = "(?i)error|\u00d7") -> None:
     ) as process:
         for line in process.stdout or ():
             say(line.rstrip())
-            if line.strip() and not line.startswith(_ASIDE):
+            if line.strip():
                 lines.append(line.strip())
     if process.returncode:
+        advice = advise("\n".join(lines))
+        lines = [line for line in lines if not line.startswith(_ASIDE)]
         starts = (n for n, line in enumerate(lines) if re.match(error_start, line))
         error = lines[next(starts, -1) :][:ERROR_LINES]
-        raise BuildFailed(" ".join(error) or f"{words[0]} has failed without a word")
+        raise BuildFailed(" ".join(error) + advice or f"{words[0]} has failed without a word")
 
 
 def say(text: str) -> None:

@@ -44,7 +44,8 @@ def main(
     `packed` is a file with the requirements, of which `name` is the first.  With "lends" in
     `flags`, the environment may use this Python's packages.  With "chosen", a project may not ask
     for another Python.  With "pip", it gets a pip of its own.  The variables `hidden` hold secrets.
-    With "conda", the keeper can activate a conda environment.
+    With "conda", the keeper can activate a conda environment.  Flags in capitals name the settings
+    of pip and uv that come from the group's `env`.
     """
     lent = installed() if "lends" in flags else {}
     if not FRAMEWORKS.intersection(lent):
@@ -58,6 +59,11 @@ def main(
         host = _host_for_conda()
     link = os.path.join(home, f"{digest}-{zlib.crc32(ascii(host).encode()):08x}")
     try:
+        is_of_conda = name.endswith(_CONDA_SUFFIXES)
+        if not is_of_conda and not os.path.exists(f"{link}/software.json") and is_complete(link):
+            from cluster_reconciler.executors.node.environments.earlier import take_over
+
+            take_over(link, packed, name, lent, flags)
         if not is_complete(link):
             from cluster_reconciler.executors.node.environments.once import build_once
 

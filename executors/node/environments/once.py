@@ -20,10 +20,6 @@ from cluster_reconciler.executors.node.environments.marker import (
     packages_in,
 )
 
-OTHER_PYTHON = "; name a fitting Python of the host in env.CLUSTER_RECONCILER_PYTHON"
-_LACKS_A_PYTHON = "requires-python", "No interpreter found", "python-build-standalone"
-"""What uv's errors say if a Python does not fit, is not found, or cannot be downloaded."""
-
 
 def build_once(link: str, build: Callable[[str], None], secrets: list[str]) -> None:
     """Build the environment, unless another node does so first.  Then share its outcome."""
@@ -55,8 +51,6 @@ def build_once(link: str, build: Callable[[str], None], secrets: list[str]) -> N
             # Without the folder's random name, equal failures read the same.
             text = str(error).replace(f"{folder}.files/", "").replace(folder, link)
             text = _masked(text, secrets)
-            if any(words in text for words in _LACKS_A_PYTHON):
-                text += OTHER_PYTHON
             failure.write_text(text, "utf-8")
             raise BuildFailed(text) from None
         finally:

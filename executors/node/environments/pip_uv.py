@@ -12,42 +12,83 @@ from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 
-from cluster_reconciler.executors.node.environments.installer import run
-from cluster_reconciler.executors.node.environments.lending import lend
+from cluster_reconciler.executors.node.environments import advice, choice, installer
+from cluster_reconciler.executors.node.environments.lending import install_and_lend
 from cluster_reconciler.executors.node.environments.marker import BuildFailed
 from cluster_reconciler.executors.node.environments.software import normalised
 
 NO_INSTALLER = "{} has no pip and the machine no uv; install uv or python3-venv there"
 NO_PIP = "the environment of `requirements` has no pip; add pip or the package to that file"
+_UV_WITHOUT_PROJECT = """#!/bin/sh
+case "$UV_NO_PROJECT $* " in
+*" --no-project "*) ;;
+"1 run "*) shift; set -- run --no-project "$@" ;;
+esac
+exec {uv} "$@"
+"""
 
 
 def build(folder: str, name: str, lent: dict[str, str], flags: str) -> None:
     """Install the file `name` of the current folder into `folder`.  Raises BuildFailed."""
-    files = f"{folder}.files"
     os.environ["VIRTUAL_ENV"] = os.environ["UV_PROJECT_ENVIRONMENT"] = folder
+    os.environ.pop("UV_LOCKED", None)  # uv refuses it beside `--frozen`.
     python = f"{folder}/bin/python"
-    usual = map(os.path.expanduser, ("~/.local/bin", "~/.cargo/bin"))  # ssh's PATH lacks them.
-    uv = shutil.which("uv", path=os.pathsep.join([*os.get_exec_path(), *usual]))
+    uv = _find_uv()
     if name == "pyproject.toml":
-        uv = uv or _install_uv(f"{files}/.uv")
-        if "chosen" in flags or _keeps_this_python(uv, lent):
-            run(uv, "venv", "--no-project", "--python", sys.executable, folder)
-        else:
-            lent = {}
-            run(uv, "venv", folder)  # It finds or downloads the Python that the project asks for.
-        run(uv, "sync", "--python", python, "--no-install-project", *_sync_options(lent))
-        lend(folder, lent)
-    elif uv and not lent and not _has_editable():  # uv would download the lent packages again.
-        run(uv, "venv", "--no-project", "--python", sys.executable, folder)
-        run(uv, "pip", "install", "--python", python, "-r", f"./{name}")
+        _install_project(folder, uv or _install_uv(f"{folder}.files/.uv"), lent, flags)
     else:
-        pip = _make_with_pip(folder)
-        lend(folder, lent)
-        run(*pip, "-r", f"./{name}")
+        _install_file(folder, name, uv, lent, flags)
     if "pip" in flags and not os.path.exists(f"{folder}/bin/pip"):
         with suppress(BuildFailed):  # Debian may lack ensurepip, and `uv pip` works without it.
-            run(python, "-m", "ensurepip", "--default-pip")
-    _cover_pip(folder, uv if uv and not uv.startswith(files) else None)
+            _run(python, "-m", "ensurepip", "--default-pip")
+    _cover_pip(folder, uv)
+    cover_old_uv(folder)
+
+
+def _install_project(folder: str, uv: str, lent: dict[str, str], flags: str) -> None:
+    if "chosen" in flags or _keeps_this_python(uv, lent):
+        _run(uv, "venv", "--no-project", "--python", sys.executable, folder)
+    else:
+        lent = {}
+        _run(uv, "venv", folder)  # It finds or downloads the Python that the project asks for.
+    sync = uv, "sync", "--python", f"{folder}/bin/python", "--no-install-project"
+    install_and_lend(folder, lent, lambda usable: _run(*sync, *_sync_options(usable)))
+
+
+def _install_file(folder: str, name: str, uv: str | None, lent: dict[str, str], flags: str) -> None:
+    files = {path.name: path.read_bytes() for path in Path().iterdir() if path.is_file()}
+    if uv and not lent and not choice.needs_pip(files, flags):  # uv would download what is lent.
+        _run(uv, "venv", "--no-project", "--python", sys.executable, folder)
+        install = [uv, "pip", "install", "--python", f"{folder}/bin/python"]
+        install += (one for one in ("--pre", "--require-hashes") if choice.has_option(files, one))
+    else:
+        install = _make_with_pip(folder, uv)
+        if index := choice.index_for_pip(flags):
+            os.environ["PIP_INDEX_URL"] = index
+    install_and_lend(folder, lent, lambda _: _run(*install, "-r", f"./{name}"))
+
+
+def _find_uv() -> str | None:
+    usual = map(os.path.expanduser, ("~/.local/bin", "~/.cargo/bin"))  # ssh's PATH lacks them.
+    return shutil.which("uv", path=os.pathsep.join([*os.get_exec_path(), *usual]))
+
+
+def _run(*words: str) -> None:
+    installer.run(*words, advise=advice.on_python_or_network)
+
+
+def cover_old_uv(folder: str) -> None:
+    """Make `uv run` use the environment, also with uv before 0.11.8, which lacks UV_NO_PROJECT."""
+    uv = _find_uv()
+    program = Path(folder, "bin/uv")
+    if not uv or program.exists():
+        return
+    usage = subprocess.run([uv, "help", "run"], capture_output=True, check=False).stdout
+    if b"--no-project" in usage and b"UV_NO_PROJECT" not in usage:
+        draft = program.with_suffix(f".{os.urandom(4).hex()}")  # Nodes may be using the folder.
+        draft.write_text(_UV_WITHOUT_PROJECT.format(uv=shlex.quote(uv)))
+        draft.chmod(0o755)
+        draft.replace(program)
 
 
 def requested(files: dict[str, bytes], name: str) -> set[str]:
@@ -106,23 +147,19 @@ def _keeps_this_python(uv: str, lent: dict[str, str]) -> bool:
     return done.returncode == 0
 
 
-def _has_editable() -> bool:
-    """Return whether a file has a line such as `-e git+URL`, which only pip can install."""
-    files = filter(Path.is_file, Path().iterdir())
-    lines = (line for file in files for line in file.read_bytes().splitlines())
-    return any(line.lstrip().startswith((b"-e", b"--editable")) for line in lines)
-
-
-def _make_with_pip(folder: str) -> list[str]:
+def _make_with_pip(folder: str, uv: str | None = None) -> list[str]:
     """Make an empty environment, and return the command that installs into it."""
     install = "install", "--disable-pip-version-check", "--no-input", "--no-user"
     if find_spec("ensurepip"):
-        run(sys.executable, "-m", "venv", folder)
+        _run(sys.executable, "-m", "venv", folder)
         return [f"{folder}/bin/python", "-m", "pip", *install]
     pip = find_spec("pip")
     if not (pip and pip.origin):
-        raise BuildFailed(NO_INSTALLER.format(sys.executable))
-    run(sys.executable, "-m", "venv", "--without-pip", folder)  # Debian without python3-venv.
+        if not uv:
+            raise BuildFailed(NO_INSTALLER.format(sys.executable))
+        _run(uv, "venv", "--seed", "--no-project", "--python", sys.executable, folder)
+        return [f"{folder}/bin/python", "-m", "pip", *install]
+    _run(sys.executable, "-m", "venv", "--without-pip", folder)  # Debian without python3-venv.
     # The pip of Ubuntu 22.04 has no `--python`.  Through a link, pip sees none of its neighbours.
     link = f"{folder}/.pip/pip"
     os.mkdir(os.path.dirname(link))
@@ -132,16 +169,15 @@ def _make_with_pip(folder: str) -> list[str]:
 
 def _install_uv(folder: str) -> str:
     """Install uv for this build, since pip cannot read its lock.  Return its path."""
-    run(*_make_with_pip(folder), "uv")
+    _run(*_make_with_pip(folder), "uv")
     return f"{folder}/bin/uv"
 
 
 def _sync_options(lent: dict[str, str]) -> list[str]:
-    """Return the options with which `uv sync` checks the lock, and skips what is lent."""
-    # To check a dynamic version, uv would build the project, whose code is not here.
-    is_dynamic = re.search(r"(?m)^\s*dynamic\s*=", Path("pyproject.toml").read_text("utf-8"))
+    """Return the options with which `uv sync` takes the lock as it is, and skips what is lent."""
+    # `--locked` fails wherever uv has other settings than those with which the lock was made.
+    options = ["--frozen"]
     lock = Path("uv.lock").read_text("utf-8")
-    options = ["--frozen" if is_dynamic else "--locked"]
     locked = re.findall(r'(?m)^name = "(.+)"\nversion = "(.+)"\nsource = \{ (\w+)', lock)
     for name, has in lent.items():
         release = has.partition("+")[0]

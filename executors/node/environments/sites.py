@@ -17,11 +17,25 @@ def has_cuda_driver() -> bool:
 
 
 def installed() -> dict[str, str]:
-    """Return the version of each distribution of this Python, by its normalised name."""
+    """Return the version of each distribution of this Python, by its normalised name.
+
+    An `.egg-info` counts only for a framework, such as conda's torch.  Nearly every Python has some
+    others, which would change the keys of the environments that exist.
+    """
+    return versions_in(site.getsitepackages())
+
+
+def versions_in(folders: list[str]) -> dict[str, str]:
+    """Return the versions of the distributions in `folders`, as `installed` does."""
     versions = {}
-    for folder in filter(os.path.isdir, reversed(site.getsitepackages())):
+    for folder in filter(os.path.isdir, reversed(folders)):
         for entry in os.listdir(folder):
-            if entry.endswith(".dist-info"):
-                name, _, version = entry[: -len(".dist-info")].rpartition("-")
+            stem, _, ending = entry.rpartition(".")
+            if ending == "dist-info":
+                name, _, version = stem.rpartition("-")
                 versions[name.lower().replace("_", "-").replace(".", "-")] = version
+            elif ending == "egg-info":
+                name, _, rest = stem.partition("-")  # As in torch-2.5.1-py3.11.egg-info.
+                if name in FRAMEWORKS:
+                    versions.setdefault(name, rest.partition("-")[0])
     return versions

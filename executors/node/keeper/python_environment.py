@@ -30,13 +30,14 @@ _CHOOSES_PACKAGES = (
 )
 
 
-def _digest(spec: Spec) -> str:
+def _digest(spec: Spec, *, with_settings: bool = True) -> str:
     """Return the digest of the files, and of the variables that decide what they install."""
     wanted = spec["environment"]
+    names = {*wanted["variables"], *(wanted.get("settings", ()) if with_settings else ())}
     values = sorted(
         (name, re.sub(r"://[^\s/]*@", "://", value))  # A new token needs no new environment.
         for name, value in spec["env"].items()
-        if name in wanted["variables"] or re.fullmatch(_CHOOSES_PACKAGES, name)
+        if name in names or re.fullmatch(_CHOOSES_PACKAGES, name)
     )
     return wanted["digest"] + (f"_{zlib.crc32(ascii(values).encode()):08x}" if values else "")
 
@@ -54,8 +55,16 @@ def inherit(spec: Spec) -> None:
 
 def is_at_hand(spec: Spec) -> bool:
     """Return whether the node's setup has found the environment, and it is still there."""
-    found = os.path.basename(environment_of(spec["folder"]))
-    return not spec.get("is_setup") and found.startswith(f"{_digest(spec)}-")
+    found = environment_of(spec["folder"])
+    if not found or spec.get("is_setup"):
+        return False
+    name = os.path.basename(found)
+    if os.path.exists(f"{found}/software.json"):
+        return name.startswith(f"{_digest(spec)}-")
+    # Release 0.6.0 has built it, so the builder must check it.  But a new private one would lack
+    # what the setup has installed.
+    has_old_key = name.startswith(f"{_digest(spec, with_settings=False)}-")
+    return has_old_key and spec["environment"].get("is_private", False)
 
 
 def prepare_build(spec: Spec) -> str:
@@ -75,6 +84,7 @@ def prepare_build(spec: Spec) -> str:
     flags = "conda,"
     flags += "lends," if wanted["may_borrow"] else ""
     flags += "pip," if wanted.get("is_private") else ""
+    flags += "".join(f"{name}," for name in wanted.get("settings", ()))
     if python != "python3" or PYTHON_VARIABLE in spec["env"]:
         flags += "chosen"
     words = [python, program, home, _digest(spec), files, wanted["name"], result, flags]

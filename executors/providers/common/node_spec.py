@@ -148,6 +148,7 @@ def _add_environment(spec: Spec, lifecycle: Lifecycle) -> None:
         "name": packed.name if packed else os.path.basename(lifecycle.requirements),
         "files": packed.data if packed else "",  # The host may have the environment already.
         "variables": [*packed.variables] if packed else [],
+        "settings": sorted(filter(_is_installer_setting, spec["env"])),
         "program": environment_program(),
         "python": "python3",
         "state_dir": "",
@@ -157,6 +158,15 @@ def _add_environment(spec: Spec, lifecycle: Lifecycle) -> None:
     }
     if packed:
         spec["secrets"] = sorted({*spec["secrets"], *parts_to_hide(packed.passwords)})
+
+
+def _is_installer_setting(variable: str) -> bool:
+    """Return whether a variable of pip or uv may change what they install."""
+    of_access = "PASSWORD", "USERNAME", "TOKEN", "CERT", "TLS", "PROXY", "KEYRING"
+    of_speed = "CACHE", "TIMEOUT", "RETRIES", "CONCURRENT", "LINK_MODE"
+    of_output = "QUIET", "VERBOSE", "PROGRESS", "COLOR", "LOG", "WARN", "VERSION_CHECK", "ROOT_USER"
+    is_idle = any(f"_{word}" in variable for word in (*of_access, *of_speed, *of_output))
+    return variable.startswith(("PIP_", "UV_")) and not is_idle
 
 
 def _add_way_to_stop(spec: Spec, boot: BootSpec) -> None:

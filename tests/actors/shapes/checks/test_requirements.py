@@ -178,4 +178,4 @@ def test_a_package_of_the_host_stands_in_only_for_the_one_release_that_is_locked
 
     options = _sync_options({"torch": "2.5+cu124", "numpy": "1.26", "forked": "1"})
 
-    assert options == ["--locked", "--no-install-package", "torch"]
+    assert options == ["--frozen", "--no-install-package", "torch"]

@@ -1,0 +1,51 @@
+"""Finds the cause of a failed build in the installer's output, where its error does not say it."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+
+OTHER_PYTHON = "; name a fitting Python of the host in env.CLUSTER_RECONCILER_PYTHON"
+NOT_REACHED = "; the package index was not reached"
+_NO_CONNECTION = (
+    # pip only warns, and then fails as if the index lacked the package.  Earlier tries may recover.
+    r"(?im)Retry\(total=0,.*connection broken by '(?!SSLError)|^(?!.*SSL).*retrying 1 last time"
+    r"|tcp connect error|dns error|operation timed out|tunnel error|could(n't| not) resolve host"
+)
+_LACKS_A_PYTHON = r"requires-python|No interpreter found|python-build-standalone"
+"""What uv's errors say if a project's Python does not fit, is not found or cannot be downloaded."""
+_UNFIT_PYTHON = r"requires a different Python|does not satisfy Python|matching Python \w+ tag"
+
+
+def on_network(output: str) -> str:
+    """Return what to add to the error if the installer has reached no index, or else ""."""
+    if not re.search(_NO_CONNECTION, output):
+        return ""
+    if "SLURM_JOB_ID" in os.environ:
+        remedy = "if the login node reaches it, set build_on_login = true in the provider's table"
+    else:
+        remedy = "check its address and the host's network"
+    return f"{NOT_REACHED}; {remedy}"
+
+
+def on_python_or_network(output: str) -> str:
+    """Return what to add to an error of pip or uv, which may be nothing."""
+    text = " ".join(output.split())  # uv wraps its lines.
+    error = re.split(r"(?i)\berror:|\u00d7", text, maxsplit=1)[-1]
+    if re.search(_LACKS_A_PYTHON, error):
+        return OTHER_PYTHON
+    if re.search(_UNFIT_PYTHON, error) or _has_skipped_a_match(output):
+        return f"; some versions need another Python than {sys.version.split()[0]}{OTHER_PYTHON}"
+    return on_network(output)
+
+
+def _has_skipped_a_match(output: str) -> bool:
+    """Return whether pip may have found no version because of the Python.
+
+    It lists the skipped versions of all packages together, without their names.
+    """
+    skipped = re.findall(r"(\S+) Requires-Python", output)
+    if pin := re.search(r"No matching distribution found for [^\s;]+==([\w.]*\w)", output):
+        return any(f"{version}.".startswith(f"{pin[1]}.") for version in skipped)
+    return bool(skipped)

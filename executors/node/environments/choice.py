@@ -1,0 +1,102 @@
+"""Chooses between pip and uv for a requirements file.
+
+Each ignores the other's settings, so the wrong one would install a public package in place of the
+private one of that name.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+_PIP_SOURCE = r"PIP_((EXTRA_)?INDEX_URL|FIND_LINKS|NO_INDEX)"
+_UV_SOURCE = r"UV_((EXTRA_)?INDEX_URL|(DEFAULT_)?INDEX|FIND_LINKS)"
+_PIP_RULE = r"PIP_(CONFIG_FILE|CONSTRAINT|PRE|NO_DEPS|\w+_BINARY)"
+_UV_RULE = (
+    r"UV_(CONFIG_FILE|CONSTRAINT|OVERRIDE|PRERELEASE|RESOLUTION|EXCLUDE_NEWER|INDEX_STRATEGY"
+    r"|TORCH_BACKEND)"
+)
+_SOURCE_IN_A_FILE = (
+    r"(?mi)^\s*(\[\[(pip\.)?index\]\]"
+    r"|(pip\.)?((extra.)?index(.url)?|find.links|no.index)\s*[=:](?!\s*false))"
+)
+_REFUSED_BY_UV = r"-e\S*|--(editable|config-settings|global-option|all-releases|only-final)"
+_IGNORED_BY_UV = r"--(pre|prefer-binary|require-hashes|trusted-host|use-feature)"
+
+
+def needs_pip(files: dict[str, bytes], flags: str) -> bool:
+    """Return whether only pip does what the files and the settings ask for."""
+    if has_option(files, _REFUSED_BY_UV):
+        return True
+    if configured := _configured(flags):
+        return configured == "pip"
+    return has_option(files, _IGNORED_BY_UV)
+
+
+def has_option(files: dict[str, bytes], option: str) -> bool:
+    """Return whether a requirements file has an option that matches this pattern."""
+    texts = (content.decode() for path, content in files.items() if "/" not in path)
+    return any(re.search(rf"(?<!\S)({option})[\s=]", text) for text in texts)
+
+
+def index_for_pip(flags: str) -> str:
+    """Return the index that is set for uv alone, if any.  Where pip must run, it gets that too."""
+    if _configured(flags) != "uv" or "PIP_INDEX_URL" in flags.split(","):
+        return ""
+    index = os.environ.get("UV_DEFAULT_INDEX") or os.environ.get("UV_INDEX_URL", "")
+    return re.sub(r"^[\w.-]+=", "", index)  # uv lets an index have a name.
+
+
+def _configured(flags: str) -> str | None:
+    """Return the installer that has settings.  The group's outrank the host's; uv wins a tie."""
+    of_group = flags.split(",")
+    ranks = (
+        (_is_set(_UV_SOURCE, of_group), _is_set(_PIP_SOURCE, of_group)),
+        (_is_set(_UV_RULE, of_group), _is_set(_PIP_RULE, of_group)),
+        (_is_set(_UV_SOURCE, os.environ), _is_set(_PIP_SOURCE, os.environ)),
+        (_names_a_source(_files_of_uv()), _names_a_source(_files_of_pip())),
+    )
+    for has_uv, has_pip in ranks:
+        if has_uv:
+            return "uv"
+        if has_pip:
+            return "pip"
+    return None
+
+
+def _is_set(pattern: str, names: Iterable[str]) -> bool:
+    return any(re.fullmatch(pattern, name) and os.environ.get(name) for name in names)
+
+
+def _names_a_source(paths: list[str]) -> bool:
+    for path in paths:
+        with suppress(OSError):
+            text = Path(os.path.expanduser(path)).read_text("utf-8", "replace")
+            if re.search(_SOURCE_IN_A_FILE, text):
+                return True
+    return False
+
+
+def _files_of_pip() -> list[str]:
+    named = os.environ.get("PIP_CONFIG_FILE", "")
+    if named == os.devnull:
+        return []
+    of_macos = "~/Library/Application Support/pip/pip.conf"
+    return [named, "/etc/pip.conf", "~/.pip/pip.conf", of_macos, *_in_xdg_folders("pip/pip.conf")]
+
+
+def _files_of_uv() -> list[str]:
+    if named := os.environ.get("UV_CONFIG_FILE"):
+        return [named]
+    if os.environ.get("UV_NO_CONFIG", "").lower() in {"1", "true"}:
+        return []
+    return ["/etc/uv/uv.toml", *_in_xdg_folders("uv/uv.toml")]
+
+
+def _in_xdg_folders(name: str) -> list[str]:
+    of_user = os.environ.get("XDG_CONFIG_HOME") or "~/.config"
+    of_system = os.environ.get("XDG_CONFIG_DIRS") or "/etc/xdg"
+    return [f"{folder}/{name}" for folder in (of_user, *of_system.split(":"))]

@@ -1,0 +1,312 @@
+"""The builder of `requirements`, run as a keeper runs it, with the real pip and uv."""
+
+import json
+import shutil
+import socket
+import subprocess
+import sys
+import venv
+import zipfile
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from cluster_reconciler.executors import requirements
+from cluster_reconciler.executors.node.environments import choice
+from cluster_reconciler.executors.node.environments.software import refresh_report
+from cluster_reconciler.executors.node.keeper.python_environment import is_at_hand, prepare_build
+from cluster_reconciler.executors.node.machine import activated
+from cluster_reconciler.executors.providers.common.node_spec import _add_environment
+from cluster_reconciler.messages.lifecycle import Lifecycle
+from tests.kits.wheels import UV, index_of, wheel
+
+pytestmark = pytest.mark.process
+
+PROJECT = '[project]\nname = "mine"\nversion = "1"\nrequires-python = ">=3.8"\ndependencies = {}\n'
+VERSION = sys.version.split()[0]
+
+
+class Host:
+    """A machine with uv and pip.  It lacks `ensurepip`, as Debian may, which saves seconds."""
+
+    def __init__(self, folder, pip, url, closed):
+        self.folder, self.closed = folder, closed
+        self.public, self.private = f"{url}/public", f"{url}/private"
+        self.offer("public", "tiny", "1.0")
+        self.offer("private", "tiny", "2.0")
+        venv.create(folder / "image", symlinks=True)
+        self.site = next(folder.glob("image/lib/*/site-packages"))
+        (self.site / "debian.pth").write_text("import sys; sys.modules['ensurepip'] = None\n")
+        (self.site / "pip").symlink_to(pip)
+        (folder / "image/bin/uv").symlink_to(UV)
+        (folder / "node").mkdir()
+        self.env = {
+            "HOME": str(folder),
+            "PATH": f"{folder}/image/bin:/usr/bin:/bin",
+            "UV_DEFAULT_INDEX": self.public,
+            "HTTPS_PROXY": closed,  # Not even a faulty builder reaches a real index.
+        }
+
+    def offer(self, index, name, version, **more):
+        return wheel(self.folder / index / name, name, version, **more)
+
+    def has(self, name, version, **more):
+        with zipfile.ZipFile(wheel(self.folder / "made", name, version, **more)) as archive:
+            archive.extractall(self.site)
+
+    def spec(self, text, name="requirements.txt", **env):
+        path = self.folder / name
+        path.write_text(text)
+        digest = requirements.read(str(path)).digest
+        spec = {"folder": f"{self.folder}/node", "env": env, "secrets": []}
+        _add_environment(spec, Lifecycle(requirements=str(path), requirements_digest=digest))
+        spec["environment"]["state_dir"] = str(self.folder)
+        return {**spec, "env": {**self.env, **env}}
+
+    def run(self, line, env=None):
+        words, env = ["sh", "-c", line], env or self.env
+        return subprocess.run(
+            words, env=env, cwd=self.folder, capture_output=True, text=True, check=False
+        )
+
+    def build(self, *file, program=None, **env):
+        spec = self.spec(*file, **env)
+        if program:
+            spec["environment"]["program"] = program
+        done = self.run(prepare_build(spec), spec["env"])
+        assert done.returncode == 0, done.stdout + done.stderr
+        return Path((self.folder / "node/environment").read_text())
+
+    def failure(self, text, **env):
+        spec = self.spec(text, **env)
+        return self.run(prepare_build(spec), spec["env"]).stderr
+
+    def locked(self, needs, options=""):
+        (self.folder / "pyproject.toml").write_text(PROJECT.format(needs))
+        self.run(f"uv lock --python python3 {options}").check_returncode()
+        return PROJECT.format(needs), "pyproject.toml"
+
+
+@pytest.fixture(scope="module")
+def pip(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("pip")
+    venv.create(folder, symlinks=True, with_pip=True)
+    return next(folder.glob("lib/*/site-packages/pip"))
+
+
+@pytest.fixture
+def host(tmp_path, pip):
+    with index_of(tmp_path) as url, socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        yield Host(tmp_path, pip, url, f"http://127.0.0.1:{refusing.getsockname()[1]}")
+
+
+@pytest.fixture
+def released():
+    """The builder of release 0.6.0."""
+    words = ["git", "-C", Path(__file__).parent, "show", "7d3884cf:executors/node/environment.py"]
+    shown = subprocess.run(words, capture_output=True, text=True, check=False)
+    return shown.stdout or pytest.skip("the repository lacks that release")
+
+
+@pytest.fixture
+def image(host):
+    """The host has torch 2.8 and packages around it, and the index has torch 2.13."""
+    host.has("torch", "2.8")
+    host.has("vision", "1", needs=["torch==2.8"])
+    host.has("models", "1", needs=["vision"])
+    host.has("trainer", "1", needs=["torch"])
+    host.has("arrays", "1", needs=['torch; extra == "all"'])
+    host.offer("public", "torch", "2.13")
+    host.offer("public", "trainer", "1", needs=["torch"])
+    host.env["PIP_INDEX_URL"] = host.public
+
+
+def report(environment):
+    return json.loads((environment / "software.json").read_text())
+
+
+def test_the_report_has_all_packages_and_is_the_same_for_another_build(host):
+    host.offer("public", "top", "3", needs=["tiny"])
+    (host.folder / "more.txt").write_text("Top>=1  # tiny\n")
+    (host.folder / "limits.txt").write_text("tiny<5\n")
+
+    first, second = host.build("-r more.txt\n-c limits.txt"), host.build("top")
+
+    packages = {"tiny": "1.0", "top": "3"}
+    assert report(first) == {"python": VERSION, "packages": packages, "requested": ["top"]}
+    assert (first / "software.json").read_bytes() == (second / "software.json").read_bytes()
+
+
+@pytest.mark.parametrize("option", [""])
+def test_the_report_has_the_commit_of_a_branch_but_no_login(host, option):
+    # given a package in a repository
+    code = host.folder / "code"
+    made = wheel(code, "tiny").name
+    (code / "pyproject.toml").write_text(
+        '[build-system]\nrequires = []\nbuild-backend = "backend"\nbackend-path = ["."]\n'
+    )
+    (code / "backend.py").write_text(
+        f"import shutil\ndef build_wheel(to, *_, **__):\n shutil.copy({made!r}, to)\n"
+        f" return {made!r}\nbuild_editable = build_wheel\n"
+    )
+    git = "git -C code -c user.name=a -c user.email=a@b"
+    host.run(f"{git} init -b main && {git} add . && {git} commit -m a")
+    commit = host.run(f"{git} rev-parse HEAD").stdout.strip()
+    url = host.closed.replace("//", "//me:secret@") + "/code"
+    host.run(f"git config --global url.file://{code}.insteadOf {url}")
+
+    built = host.build(f"{option}git+{url}@main#egg=tiny")
+
+    assert report(built)["packages"] == {"tiny": f"git+{host.closed}/code@{commit}"}
+
+
+def test_a_refreshed_report_has_what_a_setup_has_installed(host):
+    built = host.build("tiny")
+    host.run(f"{built}/bin/pip install --index {host.private} tiny==2.0")
+
+    refresh_report(str(built))
+
+    assert report(built) == {"python": VERSION, "packages": {"tiny": "2.0"}, "requested": ["tiny"]}
+
+
+def test_an_environment_of_the_last_release_is_kept_and_gets_its_report(host, released):
+    old = host.build("tiny", program=released)
+    assert not is_at_hand(host.spec("tiny"))
+
+    assert host.build("tiny") == old
+
+    assert report(old) == {"python": VERSION, "packages": {"tiny": "1.0"}, "requested": ["tiny"]}
+    assert is_at_hand(host.spec("tiny"))
+
+
+def test_a_private_environment_of_the_last_release_keeps_what_its_setup_has_installed(
+    host, released
+):
+    host.build("tiny", program=released)
+    spec = host.spec("tiny", UV_PRERELEASE="allow")
+    spec["environment"]["is_private"] = True
+
+    assert is_at_hand(spec)
+
+
+def test_the_private_index_of_pip_is_used_even_if_the_last_release_has_ignored_it(host, released):
+    old = host.build("tiny", program=released, PIP_INDEX_URL=host.private)
+
+    new = host.build("tiny", PIP_INDEX_URL=host.private)
+
+    assert host.run(f"{old}/bin/tiny; {new}/bin/tiny").stdout == "tiny 1.0\ntiny 2.0\n"
+
+
+@pytest.mark.parametrize(
+    ("line", "of_group", "of_host", "expected"),
+    [
+        ("a --hash=sha256:0", "", "", "uv"),
+        ("--pre", "", "", "pip"),
+        ("a --config-settings=b=c", "UV_INDEX", "", "pip"),
+        ("--pre", "UV_INDEX", "", "uv"),
+        ("a", "", "pip/pip.conf", "pip"),
+        ("a", "", "PIP_FIND_LINKS", "pip"),
+        ("a", "", "pip/pip.conf uv/uv.toml", "uv"),
+        ("a", "PIP_EXTRA_INDEX_URL", "uv/uv.toml", "pip"),
+        ("a", "PIP_CONSTRAINT", "", "pip"),
+        ("a", "UV_CONSTRAINT", "pip/pip.conf", "uv"),
+        ("a", "PIP_INDEX_URL UV_INDEX", "", "uv"),
+    ],
+)
+def test_the_installer_is_the_one_with_settings(tmp_path, line, of_group, of_host, expected):
+    env = {"HOME": str(tmp_path), "PIP_CONFIG_FILE": "" if "pip/" in of_host else "/dev/null"}
+    for setting in f"{of_group} {of_host}".split():
+        if setting.isupper():
+            env[setting] = "x"
+        else:
+            (tmp_path / ".config" / setting).parent.mkdir(parents=True)
+            (tmp_path / ".config" / setting).write_text('index-url = "x"\n')
+
+    with patch.dict("os.environ", env, clear=True):
+        needs_pip = choice.needs_pip({"r.txt": f"{line}\n".encode()}, of_group.replace(" ", ","))
+
+    assert needs_pip == (expected == "pip")
+
+
+def test_another_constraint_needs_another_environment_but_another_password_does_not(host):
+    host.offer("public", "tiny", "3.0")
+    for version in "1.0", "3.0":
+        (host.folder / version).write_text(f"tiny=={version}")
+        built = host.build("tiny", UV_CONSTRAINT=f"{host.folder}/{version}")
+        assert report(built)["packages"] == {"tiny": version}
+
+    idle = {"UV_INDEX_A_PASSWORD": "b", "UV_HTTP_TIMEOUT": "99", "PIP_NO_CACHE_DIR": "1"}
+    assert host.build("tiny", UV_CONSTRAINT=f"{host.folder}/3.0", **idle) == built
+
+
+@pytest.mark.usefixtures("image")
+@pytest.mark.parametrize("is_locked", [False, pytest.param(True, marks=pytest.mark.proof)])
+def test_nothing_is_borrowed_that_requires_a_replaced_framework(host, released, is_locked):
+    file = host.locked(["torch==2.13", "trainer"]) if is_locked else ["torch==2.13\ntrainer"]
+    old = host.build(*file, program=released)
+
+    new = host.build(*file)
+
+    assert report(new)["packages"] == {"torch": "2.13", "trainer": "1", "arrays": "1"}
+    assert host.run(f"{new}/bin/arrays; {new}/bin/trainer").stdout == "arrays 1\ntrainer 1\n"
+    assert "No module named 'vision'" in host.run(f"{new}/bin/python -c 'import vision'").stderr
+    assert not (new / "bin/vision").exists()
+    assert host.run(f"{old}/bin/vision").stdout == "vision 1\n"
+
+
+def test_the_torch_of_conda_is_borrowed_and_pip_gets_the_index_of_uv(host):
+    host.has("torch", "2.8")
+    egg = (host.site / "torch-2.8.dist-info").rename(host.site / "torch-2.8-py3.11.egg-info")
+    (egg / "METADATA").rename(egg / "PKG-INFO")
+
+    built = host.build("torch\ntiny", UV_DEFAULT_INDEX=host.private)
+
+    assert report(built)["packages"] == {"torch": "2.8", "tiny": "2.0"}
+
+
+def test_a_lock_is_installed_from_its_own_index_whatever_settings_it_was_made_with(host):
+    file = host.locked(["tiny"], f"--default-index {host.private} --resolution lowest")
+    shutil.rmtree(host.folder / ".cache")
+
+    built = host.build(*file)
+
+    assert report(built) == {"python": VERSION, "packages": {"tiny": "2.0"}, "requested": ["tiny"]}
+
+
+@pytest.mark.parametrize("variable", ["PIP_INDEX_URL", "UV_DEFAULT_INDEX"])
+def test_a_pin_that_needs_a_newer_python_names_the_python(host, variable):
+    made = host.offer("public", "tiny", "9.0", python=">=3.99")
+    link = f'<a href="{made.name}" data-requires-python="&gt;=3.99">{made.name}</a>'
+    (made.parent / "index.html").write_text(f"<!DOCTYPE html>{link}")
+
+    assert f"another Python than {VERSION}" in host.failure("tiny==9.0", **{variable: host.public})
+    other = host.failure("tiny==8.0", **{variable: host.public})
+    assert "tiny==8.0" in other and "another Python" not in other and "not reached" not in other
+
+
+@pytest.mark.parametrize(
+    ("variable", "job"), [("PIP_INDEX_URL", {"SLURM_JOB_ID": "1"}), ("UV_DEFAULT_INDEX", {})]
+)
+def test_a_failure_says_that_the_index_was_not_reached(host, variable, job):
+    host.env.update(job, PIP_RETRIES="1", UV_HTTP_RETRIES="0")
+
+    said = host.failure("tiny", **{variable: host.closed})
+
+    assert "the package index was not reached" in said
+    assert ("build_on_login" in said) == bool(job)
+
+
+def test_uv_run_uses_the_environment_with_a_uv_that_lacks_the_variable_for_that(host):
+    uv = host.folder / "image/bin/uv"
+    uv.unlink()
+    uv.write_text(f'#!/bin/sh\nunset UV_NO_PROJECT\n{UV} "$@" | grep -v UV_NO_PROJECT; :\n')
+    uv.chmod(0o755)
+    built = host.build("tiny")
+    (host.folder / "pyproject.toml").write_text(PROJECT.format(["absent"]))
+
+    line = "uv run python -c 'import sys; print(sys.prefix)'; uv run --no-project tiny"
+    done = host.run(line, activated(host.env, str(built), ()))
+
+    assert done.stdout == f"{built}\ntiny 1.0\n", done.stderr
