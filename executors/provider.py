@@ -585,6 +585,8 @@ class Wait(Struct, frozen=True, gc=False):
     It is used only if `kind` is NEVER_STARTS.  Leave it empty if you raise a `ProviderError` with
     the same reason.
     """
+    lasted: float = 0.0
+    """The seconds that the awaited work has taken so far.  Long work is also shown in events."""
 
 
 def scheduler_wait(what: str, kind: WaitKind | None, *, unreachable: bool = False) -> Wait:

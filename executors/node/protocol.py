@@ -308,6 +308,10 @@ class _StateOptions(TypedDict, total=False):
     """Whether the `setup` command is running."""
     builds_for: float
     """The most seconds that the build of the Python environment has left, while it runs."""
+    built_for: float
+    """The seconds that the build has taken so far.  The state is sent again as they pass."""
+    build_line: str
+    """The build's latest line of output, without secrets."""
     awaits_gang: bool
     """Whether this node is still waiting for the other nodes that must start together with it.  The
     field is absent until the node's own setup is done.

@@ -16,7 +16,11 @@ from cluster_reconciler.actors.system.clock import Clock
 from cluster_reconciler.actors.system.text import one_line
 from cluster_reconciler.executors.provider import Wait
 from cluster_reconciler.messages import AttemptIdentity, Step, WaitKind
+from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.uncoded import wait_kind_of
+
+LONG_S, NEWS_GAP_MAX_S = 10.0, 300.0
+"""Work that has lasted LONG_S gets an event whenever its time has doubled, or after the gap."""
 
 
 class ProviderNotices:
@@ -36,6 +40,8 @@ class ProviderNotices:
         self._clock, self._warn, self._publish, self.lost = clock, warn, publish, lost
         self._lock = threading.Lock()
         self._waits: dict[AttemptIdentity, tuple[Wait, datetime]] = {}
+        self._news_at: dict[str, datetime] = {}
+        """When each group may get its next event about long work."""
 
     def warn(self, topic: str, text: str | None) -> None:
         """Show a provider's warning about a topic, or clear it if `text` is None."""
@@ -59,7 +65,11 @@ class ProviderNotices:
             if wait.kind is None:
                 wait = replace(wait, kind=wait_kind_of(wait.what))
             self._waits[identity] = wait, now
+            is_news = wait.lasted >= LONG_S and self._takes_turn(identity, wait.lasted, now)
         node, attempt = identity.node, identity.attempt
+        if is_news:
+            text = f"waits for {one_line(wait.what)}"
+            self._publish(ClusterEvent(now, EventKind.PROGRESS, node, attempt, text))
         if wait.kind is WaitKind.NEVER_STARTS:
             if wait.obstacle and not (before and before[0].obstacle):
                 kind, why, step = EventKind.BLOCKED, one_line(wait.obstacle), Step.NEVER_STARTS
@@ -69,6 +79,14 @@ class ProviderNotices:
             if is_queued:
                 text, step = queued_text(one_line(wait.what)), Step.QUEUED
             self._publish(ClusterEvent(now, EventKind.STAGE, node, attempt, text, step=step))
+
+    def _takes_turn(self, identity: AttemptIdentity, lasted: float, now: datetime) -> bool:
+        """Return whether an event about long work is due.  One node speaks for its group."""
+        group = group_of(identity.node)
+        if now < self._news_at.get(group, now):
+            return False
+        self._news_at[group] = now + timedelta(seconds=min(lasted, NEWS_GAP_MAX_S))
+        return True
 
     def added_to(self, status: ClusterStatus) -> ClusterStatus:
         """Return `status` with the providers' explanations of what their nodes are waiting for.

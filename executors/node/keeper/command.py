@@ -206,6 +206,11 @@ class Command:
         misses_a_file = "No such file" in line or ("./" in line and "not found" in line)
         return f"{words}; {self._files_hint}" if misses_a_file and self._files_hint else words
 
+    def latest_line(self) -> str:
+        """Return the latest line that has been read from either stream and is not blank."""
+        lines = (as_terminal_shows(text).strip() for text in reversed(self._last))
+        return shortened(next(filter(None, lines), ""))
+
     def last_error(self) -> str:
         """Return the last line of the command's stderr that may say why it has failed."""
         self.drain()

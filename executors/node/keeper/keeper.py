@@ -106,6 +106,7 @@ GRACE_S = 5.0
 """The seconds for which a job's background processes may keep running after its command has exited.
 """
 LOOK_S = 0.1
+BUILD_NEWS_S = 2.0
 FILE_TICK_S = 0.02
 """The pause in seconds between a node's setup script and its command.  File timestamps are coarse,
 so without it the setup's files could be mistaken for the command's.
@@ -178,8 +179,8 @@ class Keeper:
         """
         self._setup: Command | None = None
         """The node's `setup` command if it is running or has failed, or else None."""
-        self._build_until: float | None = None
-        """The deadline of the build of the Python environment, while that runs."""
+        self._build: Command | None = None
+        """The build of the Python environment, while that runs."""
         self._build_took = 0.0
         self._before_stop: Command | None = None
         self._outputs: list[Command | Tail] = []
@@ -262,21 +263,25 @@ class Keeper:
     def _build_environment(self, seconds: float) -> None:
         try:
             build = self._run(prepare_build(self._spec), self._logs.source)
-            self._build_until = build.begun + seconds
+            self._build = build
             self._enter("verifying")
-            has_ended = self._wait(build.has_ended, seconds)
+            while not build.has_ended() and build.ran() < seconds:
+                if not self._wait(build.has_ended, min(BUILD_NEWS_S, seconds - build.ran())):
+                    self.attachment.send_state()
         except OSError as error:
             raise Over("start", not_built(None, str(error))) from None
         finally:
-            self._build_until = None
+            self._build = None
             remove_build(self._spec["folder"])
-        if not has_ended:
+        if not build.has_ended():
             late = f"it {time_limit_passed(seconds, is_setup=True)}; {RAISE} setup_time"
             raise Over("time_limit", not_built(None, late))
         build.drain()
         if build.code != 0:
             raise Over("check", not_built(build.code, build.last_error()))
         self._build_took = build.ran()
+        if self._spec["verify"]:  # They send no state, so they would show as part of the build.
+            self.attachment.send_state()
 
     def _set_up(self, setup: Setup) -> None:
         if read_file(SET_UP_FILE) != setup["digest"].encode():
@@ -702,8 +707,9 @@ class Keeper:
         }
         if self._setup is not None and self._stage == "verifying":
             state["sets_up"] = True
-        if self._build_until is not None:
-            state["builds_for"] = max(0.0, self._build_until - time.monotonic())
+        if (build := self._build) is not None:
+            state["builds_for"] = max(0.0, self._spec["environment"]["seconds"] - build.ran())
+            state["built_for"], state["build_line"] = build.ran(), build.latest_line()
         if self._awaits_gang is not None:
             state["awaits_gang"] = self._awaits_gang
         if self._end is not None:

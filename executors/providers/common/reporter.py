@@ -9,12 +9,14 @@ from typing import Any, cast
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.keeper.life import unread_output
 from cluster_reconciler.executors.node.protocol import End as KeepersEnd
 from cluster_reconciler.executors.node.protocol import State
 from cluster_reconciler.executors.node.trees.stream import Progress
-from cluster_reconciler.executors.provider import GAP_NUMBER, BootstrapContext, Stream
+from cluster_reconciler.executors.provider import GAP_NUMBER, BootstrapContext, Stream, Wait
+from cluster_reconciler.executors.text import printable, shortened
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapFailed,
@@ -24,6 +26,7 @@ from cluster_reconciler.messages import (
     EndCause,
     LifeEnd,
     SwactorJoined,
+    WaitKind,
 )
 from cluster_reconciler.messages.observations import shell_code
 from cluster_reconciler.messages.uncoded import is_own_exit, split_reason
@@ -35,6 +38,7 @@ STAGES = {
 }
 """Maps the startup stages that a node's supervisor reports to the reconciler's `BootstrapStage`."""
 STOPPED_EARLIER = "an earlier reconciler has stopped it"
+BUILD_LINE_MAX = 100
 
 
 class End(Struct, frozen=True):
@@ -178,6 +182,7 @@ class KeeperReports(Reporter):
     def __init__(self, context: BootstrapContext, host: str = "", life: int | None = None) -> None:
         super().__init__(context, host, life)
         self.was_heard = False
+        self._is_building = False
         self.position = 0
         """The number of output lines received so far."""
         self._gap = ""
@@ -222,6 +227,9 @@ class KeeperReports(Reporter):
         (keeper).
         """
         self.was_heard = True
+        was_building, self._is_building = self._is_building, "builds_for" in state
+        if was_building and self._is_building:
+            return  # Progress is only shown as a wait, and must not fill the trace.
         if self.life is not None and "end" in state:
             self.end_life(life_end(state["end"]))
         elif (end := end_in(state)) is None:
@@ -250,6 +258,18 @@ def end_in(state: Mapping[str, Any]) -> End | None:
     code = state.get("code")
     # A command that the keeper has stopped has a code too.  Only the reason tells the two apart.
     return End(reason, shell_code(code) if is_own_exit(reason) else None)
+
+
+def build_wait(state: Mapping[str, Any], what: str = "its Python environment") -> Wait | None:
+    """Return the wait for the build in a keeper's `state`, or None if it builds nothing."""
+    if "builds_for" not in state:
+        return None
+    lasted = state.get("built_for", 0.0)  # Keepers of earlier releases send no progress.
+    if lasted >= 1:
+        line = shortened(printable(" ".join(state["build_line"].split())), BUILD_LINE_MAX)
+        so_far = f"{format_duration(timedelta(seconds=int(lasted)))} so far"
+        what += f" ({so_far}: {line})" if line else f" ({so_far})"
+    return Wait(what, state["builds_for"], kind=WaitKind.OTHER, lasted=lasted)
 
 
 def copy_text(title: str, destination: str, done: Progress) -> str:

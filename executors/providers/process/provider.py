@@ -219,7 +219,7 @@ class ProcessProvider:
 
     def send_notices_to(self, notices: Notices) -> None:
         """Send future warnings, waits and progress messages to `notices`."""
-        self._notices = notices
+        self._notices = self._sessions.notices = notices
 
     def send_unread_to(self, sink: Callable[[AttemptIdentity, str, int, str], None]) -> None:
         """Register `sink` to receive the unread log lines of nodes that this process removes

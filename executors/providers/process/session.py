@@ -21,10 +21,11 @@ from cluster_reconciler.executors.node.keeper.logs import KEEPER_LOG, encoded, r
 from cluster_reconciler.executors.node.loop import FOREVER
 from cluster_reconciler.executors.node.machine import how_it_ended
 from cluster_reconciler.executors.node.protocol import Hello, State
-from cluster_reconciler.executors.provider import BootstrapContext
+from cluster_reconciler.executors.provider import BootstrapContext, NoNotices, Notices, Wait
 from cluster_reconciler.executors.providers.common.reporter import (
     STAGES,
     KeeperReports,
+    build_wait,
     end_in,
     life_end,
 )
@@ -93,6 +94,8 @@ class Session(KeeperReports):
         """Whether the supervisor process has reported that it is done with this node, and can be
         reused for another.
         """
+        self.notices: Notices = NoNotices()
+        self._shows_build = False
         self._buffer = b""
         self._is_visited = False
         self._namespace: int | None = None
@@ -147,6 +150,7 @@ class Session(KeeperReports):
         Commands such as jobs may end quickly, so their pids are not saved until their startup is
         complete.
         """
+        self._show_build(build_wait(state))
         self.clean = state["clean"]
         if self.end is None and self.clean and "end" in state:
             self.needs_stop = state["end"]["cause"] != "exit"
@@ -158,6 +162,11 @@ class Session(KeeperReports):
             if self.life is None or state["stage"] == "ready":
                 self.note_processes()
         super().take_state(state)
+
+    def _show_build(self, wait: Wait | None) -> None:
+        if wait or self._shows_build:
+            self._shows_build = wait is not None
+            self.notices.waits(self.context.identity, wait)
 
     def note_processes(self) -> None:
         """Save the pids of the node's processes in its `processes.json`.  Any thread may
@@ -220,6 +229,7 @@ class Session(KeeperReports):
         """Handle the exit of the node's supervisor with `code`.  `clean` means that no process of
         the node is left.
         """
+        self._show_build(None)
         self.clean = clean
         self._take_recorded_end()
         with self._noting:  # Its folder may be removed from now on.

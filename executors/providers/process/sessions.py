@@ -11,7 +11,13 @@ from time import monotonic
 
 from cluster_reconciler.executors.node.keeper.logs import encoded
 from cluster_reconciler.executors.node.protocol import Spec
-from cluster_reconciler.executors.provider import BootstrapContext, ProviderError, SwarmTicket
+from cluster_reconciler.executors.provider import (
+    BootstrapContext,
+    NoNotices,
+    Notices,
+    ProviderError,
+    SwarmTicket,
+)
 from cluster_reconciler.executors.providers.common.reporter import member_name
 from cluster_reconciler.executors.providers.common.stop_limits import (
     NO_DEADLINE,
@@ -101,6 +107,7 @@ class Sessions:
         self._latest: dict[AttemptIdentity, Session] = {}
         self._stopping: dict[Session, float] = {}
         """The time at which each stopping session was asked to stop."""
+        self.notices: Notices = NoNotices()
         self._reader = Reader()
         self._closed = False
 
@@ -247,6 +254,7 @@ class Sessions:
         newly started supervisor first gets the node's configuration, `spec`.
         """
         identity = session.context.identity
+        session.notices = self.notices
         with self._sending if identity in self.jobs else nullcontext():
             with self._lock:
                 self.refuse_if_closed()

@@ -31,7 +31,7 @@ def test_slurm_jobs_share_one_environment_on_the_shared_disk(tmp_path):
         alice.write(SWEEP, "requirements = 'requirements.txt'")
 
         alice("up -d --no-wait")
-        until(lambda: "its Python environment, at most" in alice("status"), lambda: alice("status"))
+        until(lambda: "so far: building the Python" in alice("status"), lambda: alice("status"))
         (alice.own_programs / "go").touch()
         alice("wait")
 

@@ -40,6 +40,7 @@ from cluster_reconciler.executors.providers.common.ownership import OWNER
 from cluster_reconciler.executors.providers.common.reporter import (
     End,
     KeeperReports,
+    build_wait,
     end_in,
     life_end,
 )
@@ -106,10 +107,10 @@ def directory_of(machine_directory: str, machine: AttemptIdentity, user: Attempt
     )
 
 
-def _setup_wait(state: Message) -> Wait | None:
-    """Return the wait of a node whose keeper runs the setup by itself, given its state."""
-    if "builds_for" in state:
-        return Wait("its Python environment", state["builds_for"], starts_alone=True)
+def _setup_wait(state: Message, spec: Spec) -> Wait | None:
+    """Return the wait of a node whose keeper builds, or runs the setup by itself."""
+    if wait := build_wait(state):
+        return replace(wait, starts_alone="setup" in spec)
     return FOR_SETUP if state.get("sets_up") and "awaits_gang" not in state else None
 
 
@@ -723,11 +724,13 @@ class Node:
             self.timeout.keeper_has_answered()
             had_ended = self.session.end is not None
             self.session.take(report)
-            if report["t"] == "state" and "setup" in self.session.spec:
-                self.session.setup_wait = _setup_wait(report)
+            spec = self.session.spec
+            shows_setup = "setup" in spec or "builds_for" in report or self.session.setup_wait
+            if report["t"] == "state" and shows_setup:
+                self.session.setup_wait = _setup_wait(report, spec)
             if report["t"] == "state" and "awaits_gang" in report:
                 self.waits(FOR_GANG if report["awaits_gang"] else None)
-            elif report["t"] == "state" and "setup" in self.session.spec:
+            elif report["t"] == "state" and shows_setup:
                 self.waits(self.session.setup_wait)
             if wait := self.session.wait_for_log(report):
                 self.waits(wait)
