@@ -258,13 +258,24 @@ def outage(project, seconds):
 def subject():
     """Each law has its own provider, and a listing costs kubectl 0.14 s of processor time."""
     shape = DesiredNodeShape(image=IMAGE, options={"join_after": "0.2"})
-    return Subject(lambda: KubernetesProvider(unattended=60, poll_interval=1.5), shape, 60, 0.5)
+    return Subject(
+        lambda: KubernetesProvider(unattended=60, poll_interval=1.5), shape, DEADLINE_S, 0.5
+    )
 
 
 @pytest.fixture
 def hasty(monkeypatch):
     """The kit sleeps for this time, which matters only if the answer to an order is lost."""
     monkeypatch.setattr(KubernetesMachines, "settle_time", timedelta(seconds=0.3))
+
+
+@pytest.fixture
+def patient(monkeypatch):
+    """Keep a busy kubelet from being reported as a dead host, which has a test of its own.
+
+    A reconciler asks again after that error, but to the kit every error breaks a law.
+    """
+    monkeypatch.setattr(f"{KubernetesMachines.__module__}.OVERDUE_S", DEADLINE_S)
 
 
 def check_at_once(laws):
@@ -284,7 +295,7 @@ def check_at_once(laws):
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.usefixtures("hasty")
+@pytest.mark.usefixtures("hasty", "patient")
 @pytest.mark.parametrize(
     "laws",
     [
