@@ -58,9 +58,10 @@ def growth(work, size):
         work(size)
         return time.process_time() - start
 
-    small = max(min(took(size) for _ in range(2)), 0.002)
     ratio = float("inf")
     for _ in range(3):
+        # A shared processor changes its speed, so both sizes are measured together.
+        small = max(min(took(size) for _ in range(2)), 0.002)
         ratio = min(ratio, took(4 * size) / small)
         if ratio < TOO_LONG:
             break
