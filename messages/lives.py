@@ -144,6 +144,11 @@ class Software(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
     image_id: str = ""
 
     @property
+    def has_environment(self) -> bool:
+        """Return whether the packages are known, even if there are none."""
+        return bool(self.python or self.packages)
+
+    @property
     def digest(self) -> str:
         """Return the name under which the records keep this value.  It must stay the same."""
         parts = self.python, sorted(self.packages.items()), sorted(self.requested), self.image_id

@@ -124,6 +124,8 @@ class Options(argparse.Namespace):
     descending: bool
     csv: bool
 
+    pins: bool = False  # origin
+
     port: int  # dashboard
     open: bool
 
@@ -211,6 +213,7 @@ def make_parser(only: str | None = None) -> Parser:
 
     new = verb("origin", "show what has made fetched outputs", "outputs/train-0", data)
     new.add_argument("files", nargs="+", metavar="FOLDER", help="a node's folder of outputs")
+    new.add_argument("--pins", action="store_true", help="print its packages for pip or conda")
 
     new = verb("validate", "check shape files for errors", "new.toml --against old.toml", data)
     _add_file(new, "files", nargs="+", default=[PROJECT_FILE])

@@ -13,10 +13,14 @@ from cluster_reconciler.actors.cli.exit_codes import DONE, INVALID
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.records.contents import Checker
 from cluster_reconciler.actors.records.details import origin_of
+from cluster_reconciler.actors.records.holdings import Holding
+from cluster_reconciler.actors.records.pins import pinned_lines
 from cluster_reconciler.actors.records.reader import Records, read
+from cluster_reconciler.actors.records.software import read_software
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors import origins
 from cluster_reconciler.messages.freshness import changes_since_checkpoint
+from cluster_reconciler.messages.lives import Software
 from cluster_reconciler.messages.matrix import row_text
 from cluster_reconciler.messages.records import MadeFrom
 from cluster_reconciler.messages.verdicts import (
@@ -52,21 +56,29 @@ def origin(options: Options, output: Output) -> int:
         output.inform_escaped(*records.faults)
         return records
 
+    if options.pins and (options.json or len(options.files) > 1):
+        output.inform("--pins prints one file; name one folder, and leave out --json")
+        return INVALID
     code, gap = DONE, ""
     for folder in options.files:
         real = os.path.realpath(folder)
-        record, patch, changed = _recorded(real, records_in, output)
+        record, patch, changed, software = _recorded(real, records_in, output)
         if record is None:
             why = "has no record of its origin" if os.path.isdir(folder) else "is no folder"
             output.inform_escaped(
                 f"{folder} {why}; name a node's folder as it was fetched: outputs/NODE"
             )
             code = INVALID
+        elif options.pins:
+            code = _print_pins(folder, software, output)
         elif options.json:
             named = msgspec.to_builtins(record) | {"folder": printable(folder)}
             del named["digest"]  # A copy of small outputs has none, but must show the same origin.
             named["patch"] = printable(patch) or None
             named["changed_since_checkpoint"] = changed
+            named["python"] = software.python
+            named["packages"] = software.packages if software.has_environment else None
+            named["image_id"] = software.image_id or None
             output.data(msgspec.json.encode(named).decode())
         else:
             facts = [("folder", folder), *_facts(record), ("patch", patch)]
@@ -74,18 +86,29 @@ def origin(options: Options, output: Output) -> int:
                 facts.append(
                     ("continued", f"from a checkpoint that differs in: {', '.join(changed)}")
                 )
+            facts += _software_facts(software)
             output.data(gap + "\n".join(printable(f"{k:<10} {text}") for k, text in facts if text))
             gap = "\n"
     return code
 
 
+def _print_pins(folder: str, software: Software, output: Output) -> int:
+    if not software.has_environment:
+        cause = f"no packages are recorded for {folder}"
+        advice = "a job records them if it has `requirements`, and installs none while it runs"
+        output.inform_escaped(f"{cause}; {advice}")
+        return INVALID
+    output.data("\n".join(map(printable, pinned_lines(software))))
+    return DONE
+
+
 def _recorded(
     folder: str, records_in: Callable[[str], Records], output: Output
-) -> tuple[origins.Origin | None, str, list[str]]:
+) -> tuple[origins.Origin | None, str, list[str], Software]:
     """Look up an outputs folder in the records of its parent folders, which `records_in` reads.
 
-    Return the folder's origin, the path of the patch with its job's uncommitted changes, and what
-    had changed since a checkpoint from which the job continued.
+    Return the folder's origin, the path of the patch with its job's uncommitted changes, what had
+    changed since a checkpoint from which the job continued, and the software as far as it is known.
 
     Warn if its files have changed.  If no record matches, the folder's label is the origin.
     """
@@ -100,8 +123,28 @@ def _recorded(
             start = next(start for start in records.starts if job.id in start.jobs)
             found = label if label and not held.is_mislabelled else origin_of(job, start)
             patch = job.patch and f"{home}/{origins.RESULTS}/{job.patch}"
-            return found, patch, _changed_since_checkpoint(job.made_from)
-    return label, "", []
+            software = read_software([str(home)], job.software) if _is_of_last_try(held) else None
+            return found, patch, _changed_since_checkpoint(job.made_from), software or Software()
+    return label, "", [], Software()
+
+
+def _is_of_last_try(held: Holding) -> bool:
+    """Return whether the recorded try has made these files.  It may only have started from them."""
+    job = held.job
+    is_copy = bool(job.checkpoint) and held.folder.endswith(f"/{job.checkpoint}")
+    if job.outcome == "succeeded" and not is_copy:
+        return True
+    made_at = job.checkpoint_at if is_copy else job.fetched_at
+    return bool(made_at and job.began_at and made_at >= job.began_at)
+
+
+def _software_facts(software: Software) -> Iterator[tuple[str, str]]:
+    yield "image id", software.image_id
+    yield "python", software.python or ""
+    own = [name for name in software.requested if name in software.packages]
+    yield from (("package", f"{name} {software.packages[name]}") for name in own)
+    if len(software.packages) > len(own):
+        yield "packages", f"{len(software.packages)} in all; --pins lists them"
 
 
 def _changed_since_checkpoint(made: MadeFrom) -> list[str]:

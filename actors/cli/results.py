@@ -89,7 +89,16 @@ def result_text(status: RunStatus) -> str:
     lines = result_lines(status, numbers=_numbers_of(status))
     jobs = jobs_of(status)
     last = tally((node.state for node in jobs), count_incomplete(jobs, status.groups))
-    return "\n".join([*lines, last])
+    return "\n".join([*lines, *_mixed_software(status), last])
+
+
+def _mixed_software(status: RunStatus) -> tuple[str, ...]:
+    if status.run.succeeded < 2:
+        return ()
+    from cluster_reconciler.actors.control.run_dir import recorded  # noqa: PLC0415  # slow
+
+    files = Connection(files_of(status.run), None, polls=True).readable()
+    return recorded.mixed_software_in(files, jobs_of(status))
 
 
 def _numbers_of(status: RunStatus) -> dict[str, "JobRow"]:

@@ -79,7 +79,21 @@ class KeptFiles:
                 if offer.job.is_settled:
                     raise RequestRefused(advice.cannot_place(offer, error)) from None
                 stuck.append(replace(offer, home=self._found.home_of(source)))
+        self._place_software(offers)
         return stuck
+
+    def _place_software(self, offers: Iterable[OfferedJob]) -> None:
+        """Copy the lists of software that the jobs' records refer to into their new homes."""
+        wanted = {(offer.home, offer.job.software) for offer in offers if offer.job.software}
+        if not wanted:
+            return
+        from cluster_reconciler.actors.records import software  # noqa: PLC0415  # rarely needed
+
+        for home, digest in wanted:
+            found = software.read_software(self._found.homes(), digest)
+            if found and origins.names_in(home):  # A job in a `workdir` may expect it to be empty.
+                with suppress(OSError):  # The results are worth keeping without it.
+                    software.keep_software(home, found)
 
     def _place_outputs(self, offer: OfferedJob, source: JobRecord) -> None:
         is_in_place = (offer.job.node, offer.home) == (source.node, self._found.home_of(source))

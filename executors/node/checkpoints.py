@@ -19,8 +19,7 @@ import time
 from contextlib import suppress
 
 from cluster_reconciler.executors.node.files import BEGUN, own_outputs
-from cluster_reconciler.executors.node.keeper.keeper import STATE_FILE
-from cluster_reconciler.executors.node.keeper.life import LIFE_FILE, read_life
+from cluster_reconciler.executors.node.keeper.life import LIFE_FILE, STATE_FILE, read_life
 from cluster_reconciler.executors.node.keeper.logs import encoded, write_atomically
 from cluster_reconciler.executors.node.machine import read_record
 from cluster_reconciler.executors.node.trees.listing import name_of

@@ -37,8 +37,7 @@ from cluster_reconciler.executors.node.containment import KILL_S
 from cluster_reconciler.executors.node.files import has_unfetched, is_worth_keeping, left_behind
 from cluster_reconciler.executors.node.identity import HOST_FILE, host_folder
 from cluster_reconciler.executors.node.keeper.connections import SOCKET
-from cluster_reconciler.executors.node.keeper.keeper import STATE_FILE
-from cluster_reconciler.executors.node.keeper.life import LIFE_FILE
+from cluster_reconciler.executors.node.keeper.life import LIFE_FILE, STATE_FILE
 from cluster_reconciler.executors.node.keeper.logs import encoded, write_atomically
 from cluster_reconciler.executors.node.machine import is_locked, marked, read_record, send_signal
 from cluster_reconciler.executors.node.stable_paths import find_work, move_back

@@ -162,6 +162,8 @@ class _EndOptions(TypedDict, total=False):
     follows_kill: bool
     """Whether a process of this job or pod was killed for lack of memory before the command began.
     """
+    software: str
+    """The `software.json` of the environment in which a job's command ran, in zlib and Base64."""
 
 
 class End(_EndOptions):

@@ -16,8 +16,13 @@ from contextlib import suppress
 from cluster_reconciler.executors.node.directories import RECORD_FILE, NodeDirectories, state_folder
 from cluster_reconciler.executors.node.files import has_new_outputs, list_outputs
 from cluster_reconciler.executors.node.globs import parts_of
-from cluster_reconciler.executors.node.keeper.keeper import STATE_FILE
-from cluster_reconciler.executors.node.keeper.life import end_of, read_life, unread_output
+from cluster_reconciler.executors.node.keeper.life import (
+    STATE_FILE,
+    end_of,
+    read_life,
+    unread_output,
+    without_software,
+)
 from cluster_reconciler.executors.node.keeper.logs import COUNTS_FILE, STREAMS
 from cluster_reconciler.executors.node.keeper.recent_output import COST_A_LINE
 from cluster_reconciler.executors.node.keeper.wall_time import BEAT_FILE, BEAT_S, beat, stop_in
@@ -174,7 +179,11 @@ def recorded_ends(directories: NodeDirectories, names: Sequence[str]) -> dict[st
     for name in ("", *names):
         reopen(directories.folder(name))
     records = ((name, read_life(directories.folder(name))) for name in names)
-    return {name: record["end"] for name, record in records if record and record["end"]}
+    return {
+        name: without_software(record["end"])
+        for name, record in records
+        if record and record["end"]
+    }
 
 
 def last_output(directories: NodeDirectories, name: str, position: int) -> dict[str, Any]:

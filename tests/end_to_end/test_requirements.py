@@ -97,6 +97,7 @@ def test_an_environment_that_a_job_has_changed_is_kept_but_not_used_again(user):
     user("up")
     [changed] = environments()
     assert seen(user.folder) == {("2.0", str(changed))}
+    assert user.json("origin outputs/w-0")["packages"] == {"tiny": "2.0"}
 
     write(user, f"{KEY}{JOB}")
     user("up")
@@ -114,6 +115,7 @@ def test_a_setup_that_installs_packages_gets_an_environment_of_its_own(user, lab
 
     assert [version for version, _ in seen(user.folder)] == ["2.0"]
     assert not environments(user.folder / "far")
+    assert [user.json(f"origin outputs/w-{n}")["packages"]["tiny"] for n in (0, 1)] == ["2.0"] * 2
 
 
 def test_pip_and_uv_run_use_the_environment_and_a_missing_module_names_pythonpath(user):
@@ -271,6 +273,8 @@ def test_a_move_to_a_host_whose_table_has_the_key_repeats_nothing_but_an_edit_do
     write(user, f"{job}matrix.n = [1, 2, 3]\n{lab}{KEY}")
     assert "runs 2 of 3" in user("up --stale --provider lab")
     assert seen(user.folder) == {("none",), ("tiny", "1.0")}
+    packages = [user.json(f"origin outputs/w-{n}")["packages"] for n in (0, 1)]
+    assert packages == [None, {"tiny": "1.0"}]
     assert len(environments(user.folder / "far")) == 1
     assert "runs 0 of 3" in user("up --stale")
 

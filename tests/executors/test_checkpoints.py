@@ -10,7 +10,7 @@ import pytest
 from cluster_reconciler.executors import code
 from cluster_reconciler.executors.node import checkpoints
 from cluster_reconciler.executors.node.agent.send_checkpoints import _OpenCheckpoints
-from cluster_reconciler.executors.node.keeper.keeper import STATE_FILE
+from cluster_reconciler.executors.node.keeper.life import STATE_FILE
 from cluster_reconciler.executors.node.trees.listing import content_of
 from cluster_reconciler.messages import LifeSpec
 from tests.kits.waiting import until

@@ -29,12 +29,12 @@ def micromamba():
     return _MICROMAMBA
 
 
-def write_environment(folder, package="greet"):
-    """Give the project a channel with `greet`, and an `environment.yml` without Python."""
-    index = {"name": "greet", "version": "1.0", "build": "h0", "build_number": 0, "depends": []}
+def publish(folder, version):
+    """Add a release of `greet` to the project's channel."""
+    index = {"name": "greet", "version": version, "build": "h0", "build_number": 0, "depends": []}
     index |= {"subdir": "noarch", "noarch": "generic"}
     info = {"info/index.json": json.dumps(index), "info/files": "\n".join(_FILES)}
-    path = folder / "channel/noarch/greet-1.0-h0.tar.bz2"
+    path = folder / f"channel/noarch/greet-{version}-h0.tar.bz2"
     path.parent.mkdir(parents=True, exist_ok=True)
     with tarfile.open(path, "w:bz2") as archive:
         for name, text in (_FILES | info).items():
@@ -42,7 +42,14 @@ def write_environment(folder, package="greet"):
             member.size, member.mode = len(text), 0o755
             archive.addfile(member, io.BytesIO(text.encode()))
     index |= {"size": path.stat().st_size, "sha256": sha256(path.read_bytes()).hexdigest()}
-    path.with_name("repodata.json").write_text(json.dumps({"packages": {path.name: index}}))
+    listing = path.with_name("repodata.json")
+    earlier = json.loads(listing.read_text())["packages"] if listing.exists() else {}
+    listing.write_text(json.dumps({"packages": earlier | {path.name: index}}))
+
+
+def write_environment(folder, package="greet"):
+    """Give the project a channel with `greet`, and an `environment.yml` without Python."""
+    publish(folder, "1.0")
     (folder / "environment.yml").write_text(
         f"name: base\nchannels:\n- file://{folder}/channel\n- nodefaults\n"
         f"dependencies:\n- {package}\nvariables:\n  OF_FILE: file\nprefix: {folder}/elsewhere\n"

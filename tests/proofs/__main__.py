@@ -200,6 +200,7 @@ PROOFS = {
         "a task for each file, and shards, in turns with Snakemake and GNU parallel",
         "tests.proofs.folder_costs",
     ),
+    "software-costs": Proof("the record of a task's software", "tests.proofs.software_costs"),
     "sheet-costs": Proof(
         "a sample sheet with files in its rows, in turns with Snakemake", "tests.proofs.sheet_costs"
     ),

@@ -242,6 +242,7 @@ def results(options: Options, output: Output) -> int:
         output.data(as_json(table.without_nan()))
     else:
         output.data(as_csv(table) if options.csv else as_text(table))
+    output.inform_escaped(*table.mixed_software)
     return DONE
 
 

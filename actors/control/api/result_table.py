@@ -54,6 +54,8 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
     """The name of the column with the seconds since unfinished jobs reported their numbers.  It
     comes before `note`, and exists only while there are such numbers.
     """
+    mixed_software: tuple[str, ...] = ()
+    """A line for each group whose successful rows were made with different software."""
 
     @property
     def _leading(self) -> tuple[str, ...]:

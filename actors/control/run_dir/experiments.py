@@ -20,6 +20,7 @@ from cluster_reconciler.actors.control.run_dir.judging import StartJudge
 from cluster_reconciler.actors.control.run_dir.projects import project_of
 from cluster_reconciler.actors.control.run_dir.recorded import (
     kept_log,
+    mixed_software,
     project_records,
     start_label,
 )
@@ -52,13 +53,15 @@ def experiments_table(
     project = project_of(directory) or directory
     faults = take_in(str(project))
     with_series = bool(extremes_among(wanted))
-    rows, warnings = _rows(project_records(directory), names, with_series)
-    return table_of(project.name, rows, EXPERIMENT, [*faults, *warnings], wanted)
+    rows, warnings, mixed = _rows(project_records(directory), names, with_series)
+    table = table_of(project.name, rows, EXPERIMENT, [*faults, *warnings], wanted)
+    return replace(table, mixed_software=mixed)
 
 
 def _rows(
     records: Records, names: Sequence[str], with_series: bool
-) -> tuple[list[JobRow], list[str]]:
+) -> tuple[list[JobRow], list[str], tuple[str, ...]]:
+    """Return the rows, the warnings, and the lines on mixed software."""
     experiments = _chosen(_experiments(records), names)
     settings_of = _differing_settings([job for _, jobs in experiments for job in jobs])
     notes_on = cache(_notes_on)
@@ -103,7 +106,12 @@ def _rows(
                     is_due = is_due and not job.never_ran
                     rows[-1] = _with_printed(rows[-1], printed, patterns, is_due)
     done = (job.values for _, jobs in experiments for job in jobs if job.outcome == "succeeded")
-    return rows, [*judge.warnings, *unchecked_calls(done)]
+    named = (
+        (f"{start_label(start.record)}/{job.node}", job)
+        for start, jobs in experiments
+        for job in jobs
+    )
+    return rows, [*judge.warnings, *unchecked_calls(done)], mixed_software(named, records.homes())
 
 
 def _printed(records: Records, job: JobRecord, edited: dict[str, str]) -> Printed:

@@ -26,13 +26,13 @@ from cluster_reconciler.actors.control.run_dir.folder import (
     run_folders,
 )
 from cluster_reconciler.actors.control.run_dir.projects import declared, project_of
-from cluster_reconciler.actors.control.run_dir.results import with_accounts
+from cluster_reconciler.actors.control.run_dir.results import task_of, with_accounts
 from cluster_reconciler.actors.logs.journal import output_folder
 from cluster_reconciler.actors.records.format import GroupRecord, StartRecord
 from cluster_reconciler.actors.records.homes import absolute, homes_for, state_home
 from cluster_reconciler.actors.records.reader import RecordedStart, Records, read
 from cluster_reconciler.actors.records.writer import noted_start
-from cluster_reconciler.executors.origins import RESULTS, names_in
+from cluster_reconciler.executors.origins import RESULTS, SOFTWARE, names_in
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.text import printable
 from cluster_reconciler.messages.records import JobRecord, task_key
@@ -207,6 +207,32 @@ def jobs_recorded_in(files: RunFolder | RecordedSource) -> list[JobRecord]:
     noted = noted_start(files.store)
     starts = read(_homes_in(noted, noted.project), noted.id).starts if noted else []
     return [job for start in starts for job in start.latest().values()]
+
+
+def mixed_software_in(
+    files: RunFolder | RecordedSource, jobs: Iterable[NodeView]
+) -> tuple[str, ...]:
+    """Return a line for each group in which these jobs have succeeded with different software."""
+    if isinstance(files, RecordedSource):
+        homes = files.records.homes()
+    else:
+        noted = noted_start(files.store)
+        homes = _homes_in(noted, noted.project) if noted else []
+
+    def named_records() -> Iterator[tuple[str, JobRecord]]:
+        done = {task_of(job) for job in jobs if job.state == "succeeded"}
+        yield from ((job.node, job) for job in jobs_recorded_in(files) if job.task in done)
+
+    return mixed_software(named_records(), homes)
+
+
+def mixed_software(jobs: Iterable[tuple[str, JobRecord]], homes: Sequence[str]) -> tuple[str, ...]:
+    """Return the lines of `mixed_lines`.  `jobs` stays unread unless `homes` have several lists."""
+    if len({name for home in homes for name in names_in(f"{home}/{SOFTWARE}")}) < 2:
+        return ()
+    from cluster_reconciler.actors.records.mixed_software import mixed_lines  # noqa: PLC0415
+
+    return tuple(mixed_lines(jobs, homes))
 
 
 def kept_logs(files: RunFolder | RecordedSource) -> dict[str, Path]:

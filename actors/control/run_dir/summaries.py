@@ -161,11 +161,14 @@ class Summaries:
 
         An invalid summary file gives a note in its row, never an exception.
         """
+        from cluster_reconciler.actors.control.run_dir import recorded  # noqa: PLC0415  # slow
+
         jobs = _chosen(judged.status, names)
         remarks = stale_lines((job for job in jobs if job.remarks), with_remarks=True)
         rows, warnings = self.rows(judged, jobs, files), (*judged.warnings, *remarks)
         warnings += unchecked_calls(job.values for job in jobs if job.result == "succeeded")
-        return table_of(judged.status.run.name, rows, warnings=warnings, wanted=wanted)
+        table = table_of(judged.status.run.name, rows, warnings=warnings, wanted=wanted)
+        return replace(table, mixed_software=recorded.mixed_software_in(files, jobs))
 
     def series(
         self, judged: Judged, names: Sequence[str], files: RunFiles

@@ -49,8 +49,8 @@ from cluster_reconciler.executors.node.files import (
 from cluster_reconciler.executors.node.gpus.ledger import Ledger, uuids_in
 from cluster_reconciler.executors.node.keeper.connections import BACKLOG, Connection
 from cluster_reconciler.executors.node.keeper.gang import ALL_AT_START
-from cluster_reconciler.executors.node.keeper.keeper import STATE_FILE
 from cluster_reconciler.executors.node.keeper.life import (
+    STATE_FILE,
     decide,
     end_of,
     fence,

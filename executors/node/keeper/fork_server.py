@@ -20,8 +20,6 @@ import sys
 from contextlib import suppress
 
 from cluster_reconciler.executors.node.keeper.connections import wake_on_input
-from cluster_reconciler.executors.node.keeper.main import warm_up
-from cluster_reconciler.executors.node.keeper.spare import keep_in_turn
 from cluster_reconciler.executors.node.machine import LEASE_VARIABLE, opened, read
 
 TYPE_CHECKING = False
@@ -69,6 +67,9 @@ def main() -> NoReturn:
     `sys.argv[1]` holds the `clone` flags that select each supervisor's new namespaces.
     `sys.argv[2]` is a pidfd for watching the reconciler, or -1.
     """
+    # A reconciler imports this module for its constants, and needs no keeper.
+    from cluster_reconciler.executors.node.keeper.main import warm_up  # noqa: PLC0415
+
     namespaces, owner = map(int, sys.argv[1:3])
     requests, poller = socket.socket(fileno=0), select.poll()
     for descriptor in {0, owner} - {-1}:
@@ -164,6 +165,8 @@ class _Forks:
             os.write(connection, ANSWER.pack(-(error.errno or errno.EINVAL)))
             os._exit(1)
         os.write(connection, ANSWER.pack(0))
+        from cluster_reconciler.executors.node.keeper.spare import keep_in_turn  # noqa: PLC0415
+
         keep_in_turn(self._mark, self._io_priority)
 
     def _furnish_namespaces(self) -> None:

@@ -22,6 +22,7 @@ from cluster_reconciler.executors.node.keeper.command import (
 from cluster_reconciler.executors.node.keeper.connections import Attachment
 from cluster_reconciler.executors.node.keeper.gang import Gang
 from cluster_reconciler.executors.node.keeper.life import (
+    STATE_FILE,
     UNREAD_FILE,
     aged,
     fenced_up_to,
@@ -53,6 +54,7 @@ from cluster_reconciler.executors.node.keeper.steps import (
 from cluster_reconciler.executors.node.keeper.streams import DRAINED_MAX, Lines, Mask, Tail
 from cluster_reconciler.executors.node.keeper.swarm_client import SwarmClient
 from cluster_reconciler.executors.node.keeper.timer import extend, note_job
+from cluster_reconciler.executors.node.keeper.used_software import UsedSoftware, expect_changes
 from cluster_reconciler.executors.node.keeper.wall_time import (
     REASON,
     TAKEN_BACK,
@@ -86,7 +88,7 @@ if TYPE_CHECKING:
 
     from cluster_reconciler.executors.node.protocol import Cause, End, Setup, Spec, Stage, State
 
-STATE_FILE, SET_UP_FILE = "state.json", "set-up"
+SET_UP_FILE = "set-up"
 SAVE_AGAIN_S = 5.0
 SAVE_SOON_S = 2.0
 """The seconds to wait before saving to disk that a service is "running".  Most services are "ready"
@@ -182,6 +184,7 @@ class Keeper:
         self._build: Command | None = None
         """The build of the Python environment, while that runs."""
         self._build_took = 0.0
+        self._software: UsedSoftware | None = None
         self._before_stop: Command | None = None
         self._outputs: list[Command | Tail] = []
         self._swarm: SwarmClient | None = None
@@ -257,6 +260,8 @@ class Keeper:
             if not is_at_hand(spec):
                 self._build_environment(spec["environment"]["seconds"])
             activate(self._shell, spec)
+            if spec["environment"].get("is_private") and (spec.get("is_setup") or "setup" in spec):
+                expect_changes(spec["folder"])
         elif not self._is_first:
             forget(spec["folder"])
 
@@ -354,6 +359,8 @@ class Keeper:
                 tail = Tail(self._loop, path, lines, from_end=not self._is_first, drained_max=limit)
                 self._outputs.append(tail)
                 self._awaited(lines)  # Only now: an earlier life's text makes no node ready.
+        if "environment" in self._spec and self._may_end and not self._spec.get("is_setup"):
+            self._software = UsedSoftware(self._spec["folder"])
         if line := self._spec["command"]:
             self._command = self._run(line, lambda name: self._awaited(self._logs.source(name)))
         self._overdue_at = time.monotonic() + self._spec.get("time_limit", NEVER)
@@ -494,6 +501,8 @@ class Keeper:
             self._end["is_last"] = True
         if OF_KEEPER.address and command is not None and command.earlier_kills:
             self._end["follows_kill"] = True
+        if self._software and (report := self._software.packed(self._shell.mask)):
+            self._end["software"] = report
         # Date the end to the command's exit, because a gang blames its earliest failure.
         if command is not None:
             self._end["at"] -= time.monotonic() - command.begun - command.ran()

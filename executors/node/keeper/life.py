@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.node.protocol import Cause, End, Life, LifeRecord
 
 LIFE_FILE, FENCE_FILE, UNREAD_FILE = "life.json", "fence", "unread"
+STATE_FILE = "state.json"
 _NEW_FILE = f"{LIFE_FILE}.new"
 ROOM_BYTES = 4096
 SHORT_REASON = 200
@@ -208,6 +209,13 @@ def aged(end: End) -> End:
     return {**end, "ago": max(0.0, time.time() - end["at"])}
 
 
+def without_software(end: End) -> End:
+    """Copy the record of a command's exit without its list of software, which takes kilobytes."""
+    short = end.copy()
+    short.pop("software", None)
+    return short
+
+
 def begin(folder: str, life: Life) -> End | None:
     """Check that the node's command may start, and if so record the start in `folder`.  `life`
     gives the start's sequence number and settings.
@@ -266,13 +274,14 @@ def finish(folder: str, end: End) -> bool:
     Only the node's supervisor process decides the outcome.  Other callers may only pass on an `end`
     that the supervisor has reported.
     """
-    for reason in (end["reason"], end["reason"][:SHORT_REASON]):
+    shortest = {**without_software(end), "reason": end["reason"][:SHORT_REASON]}
+    for form in (end, shortest):
         with suppress(OSError):
             record = None
             with suppress(*_NO_FILE):
                 record = _read(os.path.join(folder, LIFE_FILE))
             if record is not None and record["number"] == end["life"] and record["end"] is None:
-                _write_end(folder, encoded({**record, "end": {**end, "reason": reason}}))
+                _write_end(folder, encoded({**record, "end": form}))
             return True
     return False
 

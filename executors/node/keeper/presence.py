@@ -124,6 +124,7 @@ class Presence:
                 "holds": holds_outputs,
                 "folder": os.path.basename(spec["folder"]),
             }
+            summary.pop("software", None)  # A pod's last message may have only 4 KiB.
             self._send(f"w{LAST_WORDS}{json.dumps(summary)}\n".encode())
         if hold == FOREVER and not (is_shared or was_asked or spec.get("is_setup")):
             self.keep_outputs(FOREVER)

@@ -1,11 +1,15 @@
 """Reports a node's stage, join and end, in the same way for every built-in provider, and reads them
 from what a keeper reports or leaves behind.  Nothing here blocks."""
 
+import zlib
+from binascii import a2b_base64
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import timedelta
+from functools import lru_cache
 from typing import Any, cast
 
+import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -28,6 +32,7 @@ from cluster_reconciler.messages import (
     SwactorJoined,
     WaitKind,
 )
+from cluster_reconciler.messages.lives import Software
 from cluster_reconciler.messages.observations import shell_code
 from cluster_reconciler.messages.uncoded import is_own_exit, split_reason
 
@@ -37,6 +42,7 @@ STAGES = {
     "ready": BootstrapStage.WAITING_FOR_SWACTOR_JOIN,
 }
 """Maps the startup stages that a node's supervisor reports to the reconciler's `BootstrapStage`."""
+SOFTWARE_BYTES_MAX = 2**20
 STOPPED_EARLIER = "an earlier reconciler has stopped it"
 BUILD_LINE_MAX = 100
 
@@ -245,7 +251,17 @@ def life_end(end: KeepersEnd) -> LifeEnd:
     ran = None if end["ran"] is None else timedelta(seconds=end["ran"])
     cause, ago = EndCause(end["cause"]), timedelta(seconds=end["ago"])
     code, is_last = shell_code(end["code"]), bool(end.get("is_last"))
-    return LifeEnd(int(end["life"]), cause, str(end["reason"]), code, ran, ago, is_last=is_last)
+    ended = LifeEnd(int(end["life"]), cause, str(end["reason"]), code, ran, ago, is_last=is_last)
+    return replace(ended, software=_software(end["software"])) if "software" in end else ended
+
+
+@lru_cache(maxsize=16)  # The tasks of a sweep report the same.
+def _software(packed: str) -> Software | None:
+    """Unpack a keeper's report of software.  A damaged one must not cost the job its result."""
+    with suppress(ValueError, RecursionError, zlib.error, msgspec.DecodeError):
+        report = zlib.decompressobj().decompress(a2b_base64(packed), SOFTWARE_BYTES_MAX)
+        return msgspec.json.decode(report, type=Software)
+    return None
 
 
 def end_in(state: Mapping[str, Any]) -> End | None:

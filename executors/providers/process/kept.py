@@ -18,7 +18,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.executors.node.keeper.connections import SOCKET
-from cluster_reconciler.executors.node.keeper.keeper import STATE_FILE
+from cluster_reconciler.executors.node.keeper.life import STATE_FILE
 from cluster_reconciler.executors.node.keeper.logs import write_file
 from cluster_reconciler.executors.node.machine import boot_id, children, opened
 from cluster_reconciler.executors.node.protocol import VERSION, Spec, State

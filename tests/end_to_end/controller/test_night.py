@@ -15,6 +15,7 @@ from tests.kits.clouds.vast_kit import project_at_vast
 from tests.kits.ssh.controller import laptop_in
 from tests.kits.waiting import until
 from tests.kits.webhook import webhook
+from tests.kits.wheels import wheel
 
 pytestmark = pytest.mark.server
 
@@ -93,6 +94,21 @@ def test_printed_numbers_come_home_also_from_a_run_without_outputs(laptop):
     assert "0.25" in laptop("results", "--all").stdout
     laptop.write("cluster.toml", shape.replace("scalars.loss", "scalars.error"))
     assert json.loads(laptop("results", "--json").stdout)["rows"][0]["error"] == 0.25
+
+
+@pytest.mark.proof
+def test_the_software_of_results_comes_home(laptop):
+    for version in "12":
+        wheel(laptop.project / "wheels", "tiny", version)
+    laptop.write("requirements.txt", "--no-index\n-f wheels\ntiny==${V}\n")
+    job = 'provider = "process"\ncommand = "tiny >seen"\nrestart = "never"\noutputs = ["seen"]\n'
+    job += 'requirements = "requirements.txt"\nmatrix.V = [1, 2]\n'
+    laptop.write("cluster.toml", f'name = "s"\ncontroller = "h0"\n[groups.t]\n{job}')
+
+    for verb in "up", "results":
+        assert "tiny 1 (t-0) or 2 (t-1)" in " ".join(laptop(verb).said.split())
+
+    assert "tiny==2" in laptop("origin", "--pins", "outputs/t-1").stdout
 
 
 class TestSweepThatEndedWithoutTheLaptop:

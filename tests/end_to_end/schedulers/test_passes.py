@@ -283,15 +283,16 @@ def test_a_later_task_gets_the_requirements_that_up_has_read(alice):
     write_requirements(alice.folder)
     shutil.copy(UV, alice.own_programs / "uv")
     later = "provider = 'cluster'\nafter = ['t']\nrestart = 'never'\n"
-    later += "requirements = 'requirements.txt'"
-    up(alice, f"{TASKS.replace('count = 3', '')}[groups.u]\n{later}\ncommand = 'tiny >~/seen'\n")
+    later += "requirements = 'requirements.txt'\noutputs = ['seen']"
+    up(alice, f"{TASKS.replace('count = 3', '')}[groups.u]\n{later}\ncommand = 'tiny >seen'\n")
 
     # when the file is edited before a pass starts that step
     write_requirements(alice.folder, "2.0")
     (alice.cluster.home / "go").touch()
     alice("wait")
 
-    assert (alice.cluster.home / "seen").read_text() == "tiny 1.0\n"
+    assert (alice.folder / "outputs/u-0/seen").read_text() == "tiny 1.0\n"
+    assert "tiny==1.0" in alice("origin --pins outputs/u-0")
 
 
 SAVES_OFTEN = """

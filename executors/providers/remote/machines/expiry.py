@@ -147,7 +147,7 @@ class Expiry:
                 "name its checkpoints there, or raise that limit"
             )
         stopped = LifeEnd(end.life, cause, REASON + why, None, end.ran, end.ago, is_last=True)
-        return replace(stopped, expects_progress=expects_progress)
+        return replace(stopped, expects_progress=expects_progress, software=end.software)
 
     async def _has_gang_progress(self, record: LeaseRecord, life: int) -> bool:
         """For nodes that run together as one distributed job, return whether any of them has
