@@ -1,6 +1,7 @@
 """The start of a second run on an SSH host, with `requirements` and without the key, in turns.
 
 The time is from `up` to the job's first line.  The first run has built the environment.
+Conda's has an activation script and no Python, so all jobs run the same interpreter.
 """
 
 import os
@@ -11,13 +12,18 @@ import tempfile
 import time
 from pathlib import Path
 
+from tests.kits.conda_channel import micromamba, write_environment
 from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.wheels import write_requirements
 from tests.proofs.command_line import parser_of
 
-AIM = 1.2
+AIMS = {"pip": 1.2, "conda": 1.3}
 PROGRAM = Path(sys.executable).with_name("cluster-reconciler")
-KEYS = {"with": 'requirements = "requirements.txt"', "without": ""}
+KEYS = {
+    "pip": 'requirements = "requirements.txt"',
+    "conda": 'requirements = "environment.yml"',
+    "without": "",
+}
 FILE = """
 name = "{name}"
 
@@ -57,6 +63,9 @@ def main():
         folder = Path(temporary)
         lab.host()
         write_requirements(folder)
+        write_environment(folder)
+        (folder / ".local/bin").mkdir(parents=True)
+        (folder / ".local/bin/micromamba").symlink_to(micromamba())
         for name, key in KEYS.items():
             (folder / f"{name}.toml").write_text(FILE.format(name=name, folder=folder, key=key))
         rounds = [[seconds_to_first_line(folder, name) for name in KEYS] for _ in range(turns + 1)]
@@ -64,8 +73,9 @@ def main():
     for name, (first, *times) in zip(KEYS, zip(*rounds, strict=True), strict=True):
         medians[name] = statistics.median(times)
         spread = f"{min(times):.2f} to {max(times):.2f} s; first run {first:.2f} s"
-        print(f"{name + ' the key:':<17} median {medians[name]:.2f} s ({spread})")
-    print(f"the ratio is {medians['with'] / medians['without']:.2f}; the aim is {AIM}")
+        print(f"{name + ':':<8} median {medians[name]:.2f} s ({spread})")
+    for name, aim in AIMS.items():
+        print(f"{name}: the ratio is {medians[name] / medians['without']:.2f}; the aim is {aim}")
 
 
 if __name__ == "__main__":

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import re
 import shutil
+from contextlib import suppress
 from pathlib import Path
 
 from cluster_reconciler.executors.node.environments.installer import run
@@ -22,8 +24,6 @@ USUAL_PLACES = "~/.local", "~/miniforge3", "~/miniconda3", "~/anaconda3", "/opt/
 _SETTINGS = {
     "CONDA_ALWAYS_YES": "true",  # The `env create` of older releases has no `--yes`.
     "MAMBA_ALWAYS_YES": "true",
-    "CONDA_REGISTER_ENVS": "false",  # It would be added to ~/.conda/environments.txt.
-    "MAMBA_REGISTER_ENVS": "false",
     "CONDA_REPORT_ERRORS": "false",  # "Always yes" would also upload the report of a crash.
     "CONDA_NOTIFY_OUTDATED_CONDA": "false",
     "CI": "false",  # In CI, Anaconda's plug-in goes on without the user's consent to its terms.
@@ -72,7 +72,8 @@ def build(folder: str, name: str, flags: str) -> set[str]:
         options = "--no-input", "--no-user", "--src", f"{folder}/src"
         run(*launcher, *pip, *options, "-r", wanted["pip"])
         files = {file.name: file.read_bytes() for file in Path().iterdir() if file.is_file()}
-        names |= requested(files, wanted["pip"])
+        for package in requested(files, wanted["pip"]):
+            names |= {package, f"conda:{package}"}  # Conda may have installed it already.
     return names
 
 
@@ -107,8 +108,22 @@ def _create(folder: str, channels: list[str], packages: list[str]) -> None:
         run(installer, "env", "create", "--prefix", folder, "--file", str(file), error_start=_ERROR)
     except BuildFailed as error:
         raise BuildFailed(f"{error}{_remedy(str(error), packages)}") from None
+    finally:
+        _unregister(folder)
     if not os.path.isdir(f"{folder}/conda-meta"):
         raise BuildFailed(f"{installer} has made no environment; check its configuration")
+
+
+def _unregister(folder: str) -> None:
+    """Remove the environment from the user's `conda env list`.  Mamba has no setting for that."""
+    own = {os.fsencode(folder), os.fsencode(os.path.realpath(folder))}
+    with suppress(OSError), open(os.path.expanduser("~/.conda/environments.txt"), "r+b") as file:
+        with suppress(OSError):  # The disk may have no locks.
+            fcntl.flock(file, fcntl.LOCK_EX)
+        others = [line for line in file if line.rstrip() not in own]
+        file.seek(0)
+        file.writelines(others)
+        file.truncate()
 
 
 def _remedy(error: str, packages: list[str]) -> str:

@@ -40,10 +40,10 @@ def normalised(name: str) -> str:
 
 def _packages(folder: str) -> dict[str, str]:
     """Return the version of each package.  Of two with one name, Python imports the first."""
-    packages: dict[str, str] = {}
+    packages, of_conda = _conda_packages(folder)
     for site in _import_path(folder):
         for entry in _entries(site):
-            if entry.endswith((".dist-info", ".egg-info", ".egg")):
+            if entry.endswith((".dist-info", ".egg-info", ".egg")) and entry not in of_conda:
                 path = f"{site}/{entry}"
                 places = "/METADATA", "/PKG-INFO", "/EGG-INFO/PKG-INFO", ""
                 metadata = "".join(_text(path + place) for place in places)
@@ -51,10 +51,31 @@ def _packages(folder: str) -> dict[str, str]:
                 version = re.search(r"(?m)^Version: *(\S+)", metadata)
                 if name and version:
                     packages.setdefault(normalised(name[1]), _commit(path) or version[1])
-    for entry in _entries(f"{folder}/conda-meta"):
-        if record := re.fullmatch(r"(.+)-([^-]+)-([^-]+)\.json", entry):
-            packages[f"conda:{record[1]}"] = f"{record[2]}={record[3]}"
     return packages
+
+
+def _conda_packages(folder: str) -> tuple[dict[str, str], set[str]]:
+    """Return conda's packages, and the names that they have put into `site-packages`."""
+    packages: dict[str, str] = {}
+    entries: set[str] = set()
+    for entry in _entries(f"{folder}/conda-meta"):
+        if package := re.fullmatch(r"(.+)-([^-]+)-([^-]+)\.json", entry):
+            record = _text(f"{folder}/conda-meta/{entry}")
+            packages[f"conda:{package[1]}"] = f"{_channel(record)}{package[2]}={package[3]}"
+            entries.update(re.findall(r'site-packages/([^/"]+)', record))
+    return packages, entries
+
+
+def _channel(record: str) -> str:
+    """Return "CHANNEL::" for a package from a channel at Anaconda other than conda-forge.
+
+    The address of any other channel may differ between hosts.
+    """
+    if '"url": "https://repo.example.com/' in record:
+        return "defaults::"
+    pattern = r'"url": "https://conda\.example\.org/(?:t/[^/]+/)?([^"]+)/[^/"]+/[^/"]+"'
+    found = re.search(pattern, record)
+    return f"{found[1]}::" if found and found[1] != "conda-forge" else ""
 
 
 def _import_path(folder: str) -> list[str]:

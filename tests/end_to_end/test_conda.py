@@ -1,0 +1,185 @@
+"""An `environment.yml` gives real nodes a conda environment, built by the real micromamba."""
+
+import json
+import os
+import shutil
+import sys
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+
+from cluster_reconciler import ClusterExecutor
+from cluster_reconciler.actors.cli.exit_codes import JOBS_FAILED
+from cluster_reconciler.executors.node.environments import conda, software
+from cluster_reconciler.executors.node.environments.marker import BuildFailed
+from cluster_reconciler.executors.providers.state_dir import default_state_dir
+from tests.kits.clouds.vast_kit import project_at_vast
+from tests.kits.conda_channel import GREETING, micromamba, write_environment
+from tests.kits.ssh.hosts import QUICK, Lab
+from tests.kits.wheels import write_requirements
+
+pytestmark = pytest.mark.process
+
+KEY = "requirements = 'environment.yml'\n"
+JOB = "command = 'greet >seen'\nrestart = 'never'\noutputs = ['seen']\n"
+CHECK = "greet | grep 'script package file'"
+
+
+@pytest.fixture(autouse=True)
+def project(user, monkeypatch):
+    """The nodes have a home of their own, whose micromamba is not on the PATH."""
+    write_environment(user.folder)
+    (user.folder / ".local/bin").mkdir(parents=True)
+    (user.folder / ".local/bin/micromamba").symlink_to(micromamba())
+    monkeypatch.setenv("HOME", str(user.folder))
+    monkeypatch.setenv("PATH", "/usr/bin:/bin:/usr/sbin:/sbin")
+    for name in "MAMBA_EXE", "CONDA_EXE", "SSH_AUTH_SOCK":
+        monkeypatch.setenv(name, "")
+
+
+def write(user, keys):
+    (user.folder / "cluster.toml").write_text(f'name = "job"\n[groups.w]\n{KEY}{keys}')
+
+
+def seen(folder):
+    return [file.read_text() for file in sorted(folder.glob("outputs/*/seen"))]
+
+
+def reports():
+    return {file.resolve() for file in default_state_dir().glob("environments/*/software.json")}
+
+
+def test_tasks_and_later_runs_share_an_environment_without_python_until_it_is_changed(user):
+    # given two tasks that start at once, of a user who has an environment of their own
+    registered = user.folder / ".conda/environments.txt"
+    registered.parent.mkdir()
+    registered.write_text("/envs/mine\n")
+    write(user, f'{JOB}count = 2\nsetup = "{CHECK}"\nverify = ["{CHECK}"]')
+    user("up")
+    [report] = reports()
+    assert seen(user.folder) == [GREETING] * 2
+    assert json.loads(report.read_text()) == {
+        "python": None,
+        "packages": {"conda:greet": "1.0=h0"},
+        "requested": ["conda:greet"],
+    }
+    assert registered.read_text() == "/envs/mine\n"
+
+    # when the group has variables, then the script sees them, and they outrank the file's
+    write(user, f"{JOB}env = {{ N = '2', OF_FILE = 'group' }}")
+    user("up")
+    assert seen(user.folder)[0] == "script2 package group\n" and reports() == {report}
+
+    # when a package was removed, then another environment is built
+    (report.parent / "conda-meta/greet-1.0-h0.json").unlink()
+    user("up")
+    assert len(reports()) == 2
+
+
+def test_exec_has_the_environment_although_the_login_shell_activates_another(user):
+    (user.folder / "login").write_text('export PATH=/usr/bin:/bin CONDA_PREFIX=/base; exec sh "$@"')
+    shell = f"shell = 'sh {user.folder}/login'"
+    write(user, f"command = 'greet; exec sleep 300'\nready.output = 'script package'\n{shell}")
+
+    user("up -d")
+
+    [report] = reports()
+    assert user("exec w-0 -- greet") == GREETING
+    assert user("exec w-0 -- printenv CONDA_PREFIX") == f"{report.parent}\n"
+    user("down")
+
+
+def test_an_activation_script_that_exits_with_0_is_no_success(user):
+    write(user, "command = 'greet'\nrestart = 'never'\nenv.GIVE_UP = '1'")
+
+    assert "has ended the shell" in " ".join(user("up", JOBS_FAILED).split())
+
+
+def test_a_build_of_another_system_fails_with_the_package_and_a_remedy(user):
+    write_environment(user.folder, "greet=1.0=osx_0")
+    write(user, JOB)
+
+    said = " ".join(user("up", JOBS_FAILED).split())
+
+    assert "osx_0 does not exist" in said and "--from-history" in said and not reports()
+
+
+def test_a_host_without_an_installer_is_told_how_to_name_one(user, monkeypatch):
+    monkeypatch.setattr(conda, "USUAL_PLACES", ())
+    monkeypatch.setenv("PATH", str(user.folder))
+    with pytest.raises(BuildFailed, match="CONDA_EXE"):
+        conda.find_installer()
+
+    monkeypatch.setenv("CONDA_EXE", "~/.local/bin/micromamba")
+
+    assert conda.find_installer() == f"{user.folder}/.local/bin/micromamba"
+
+
+def test_the_report_names_a_channel_but_not_its_token(tmp_path):
+    (tmp_path / "conda-meta").mkdir()
+    for name, channel in {"a": "conda-forge", "b-c": "t/secret/lab/label/dev"}.items():
+        url = f"https://conda.example.org/{channel}/noarch/{name}-1-h0.conda"
+        (tmp_path / f"conda-meta/{name}-1-h0.json").write_text(json.dumps({"url": url}))
+
+    software.write_report(str(tmp_path), None, set())
+
+    packages = json.loads((tmp_path / "software.json").read_text())["packages"]
+    assert packages == {"conda:a": "1=h0", "conda:b-c": "lab/label/dev::1=h0"}
+
+
+@pytest.mark.server
+def test_each_task_on_a_reused_ssh_host_has_the_environment(user):
+    with Lab(user.folder / "lab", QUICK) as lab:
+        lab.host()
+        write(
+            user,
+            f"{JOB}count = 2\nreuse = true\nparallel = 1\nprovider = 'lab'\n"
+            "[providers.lab]\nkind = 'ssh'\nhosts = ['h0']\nssh_config = 'lab/config'\n"
+            f"state_dir = '{user.folder}/far'\nenv.HOME = '{user.folder}'",
+        )
+
+        user("up")
+
+    assert seen(user.folder) == [GREETING] * 2
+
+
+@pytest.mark.server
+def test_a_rented_machine_builds_the_environment(tmp_path):
+    (tmp_path / "vast").mkdir()
+    with (
+        TemporaryDirectory(dir="/var/tmp") as image,  # The machine has a /tmp of its own.
+        project_at_vast(tmp_path / "vast", speed=20, load=0.1, lag=0.1) as project,
+    ):
+        write_environment(Path(image))
+        shutil.copy(f"{image}/environment.yml", project.folder)
+        installer = f"env.MAMBA_EXE = '{shutil.copy(micromamba(), image)}'\n"
+        project.write(f"image = 'pytorch/pytorch'\n{installer}{JOB}", provider=KEY)
+
+        code, said = project.run("up")
+
+        assert code == 0, said
+        assert seen(project.folder) == [GREETING]
+
+
+@pytest.mark.server
+@pytest.mark.timeout(900)
+def test_a_call_gets_python_and_a_program_from_conda_forge_and_a_package_from_pip(user):
+    python = "{}.{}".format(*sys.version_info)
+    write_requirements(user.folder)
+    (user.folder / "environment.yml").write_text(
+        f"channels: [conda-forge, 'file://{user.folder}/channel', nodefaults]\n"
+        f"dependencies: [python={python}, jq, greet, pip: [-r requirements.txt]]\n"
+        "variables: {OF_FILE: file}\n"
+    )
+    endings = "_PROXY", "_CA_BUNDLE", "_CERT_FILE"
+    network = {name: f"env:{name}" for name in os.environ if name.upper().endswith(endings)}
+    code = "__import__('tiny').VERSION, __import__('subprocess').getoutput('greet; jq -n 6+1')"
+
+    with ClusterExecutor(requirements=user.folder / "environment.yml", env=network) as pool:
+        assert pool.submit(eval, code).result() == ("1.0", f"{GREETING}7")
+
+    [report] = (json.loads(file.read_text()) for file in reports())
+    assert report["python"].startswith(f"{python}.") and report["packages"]["tiny"] == "1.0"
+    assert [name for name in report["packages"] if not name.startswith("conda:")] == ["tiny"]
+    assert report["requested"] == ["conda:greet", "conda:jq", "conda:python", "tiny"]
