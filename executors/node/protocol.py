@@ -90,6 +90,8 @@ class Environment(TypedDict):
     """The packed files, or "" if the reconciler no longer has them."""
     variables: list[str]
     """The variables that the files name.  Other values of them need another environment."""
+    settings: list[str]
+    """The variables in the group's `env` that may change what pip or uv installs."""
     program: str
     """The package `environments`, as the text of one script."""
     python: str

@@ -18,7 +18,7 @@ LENT_FILE = "~of-the-machine.pth"
 
 def write_report(folder: str, python: str | None, requested: set[str]) -> None:
     """Write the report of the environment in `folder`.  Raises OSError."""
-    packages = _packages(folder)
+    packages = _packages(folder, requested)
     report = {"python": python, "packages": packages, "requested": sorted(requested & {*packages})}
     draft = f"{folder}/{REPORT_FILE}.{os.urandom(4).hex()}"  # Several nodes may write at once.
     with open(draft, "w", encoding="utf-8") as file:
@@ -38,20 +38,42 @@ def normalised(name: str) -> str:
     return re.sub(r"[-_.]+", "-", name).lower()
 
 
-def _packages(folder: str) -> dict[str, str]:
+def _packages(folder: str, requested: set[str]) -> dict[str, str]:
     """Return the version of each package.  Of two with one name, Python imports the first."""
     packages, of_conda = _conda_packages(folder)
+    packages.update(_checkouts(folder))
+    # `venv` adds these and uv does not, which must not make two hosts differ.
+    unused = {"pip", "setuptools"} - requested
     for site in _import_path(folder):
         for entry in _entries(site):
             if entry.endswith((".dist-info", ".egg-info", ".egg")) and entry not in of_conda:
                 path = f"{site}/{entry}"
                 places = "/METADATA", "/PKG-INFO", "/EGG-INFO/PKG-INFO", ""
                 metadata = "".join(_text(path + place) for place in places)
+                unused -= set(re.findall(r"(?m)^Requires-Dist: (?!.*\bextra\b)([\w.-]+)", metadata))
                 name = re.search(r"(?m)^Name: *(\S+)", metadata)
                 version = re.search(r"(?m)^Version: *(\S+)", metadata)
                 if name and version:
                     packages.setdefault(normalised(name[1]), _commit(path) or version[1])
-    return packages
+    return {name: version for name, version in packages.items() if name not in unused}
+
+
+def _checkouts(folder: str) -> dict[str, str]:
+    """Return the commits of the lines `-e git+URL`, for which pip records only its clone's path."""
+    commits = {}
+    for name in _entries(f"{folder}/src"):
+        git = f"{folder}/src/{name}/.git"
+        head = _text(f"{git}/HEAD").strip()
+        if head.startswith("ref: "):
+            head = _text(f"{git}/{head.split()[1]}").strip()
+        url = re.search(r"(?m)^\s*url = (\S+)", _text(f"{git}/config"))
+        if head and url:
+            commits[normalised(name)] = f"git+{_without_login(url[1])}@{head}"
+    return commits
+
+
+def _without_login(url: str) -> str:
+    return re.sub(r"(?<=://)(?!git@)[^/]*@|[?#].*", "", url)
 
 
 def _conda_packages(folder: str) -> tuple[dict[str, str], set[str]]:
@@ -92,7 +114,7 @@ def _commit(metadata: str) -> str | None:
     """Return the repository and commit that a package was installed from, if any (PEP 610)."""
     try:
         origin = json.loads(_text(f"{metadata}/direct_url.json"))
-        url = re.sub(r"(?<=://)(?!git@)[^/]*@|[?#].*", "", origin["url"])
+        url = _without_login(origin["url"])
         commit = f"{origin['vcs_info']['vcs']}+{url}@{origin['vcs_info']['commit_id']}"
     except (ValueError, KeyError):
         return None

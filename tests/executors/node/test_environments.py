@@ -14,7 +14,7 @@ import pytest
 
 from cluster_reconciler.executors import requirements
 from cluster_reconciler.executors.node.environments import choice
-from cluster_reconciler.executors.node.environments.software import refresh_report
+from cluster_reconciler.executors.node.environments.software import refresh_report, write_report
 from cluster_reconciler.executors.node.keeper.python_environment import is_at_hand, prepare_build
 from cluster_reconciler.executors.node.machine import activated
 from cluster_reconciler.executors.providers.common.node_spec import _add_environment
@@ -127,6 +127,19 @@ def report(environment):
     return json.loads((environment / "software.json").read_text())
 
 
+def test_the_report_leaves_out_what_venv_adds_unless_it_is_asked_for(host):
+    image = host.folder / "image"
+    host.has("pip", "1")
+    host.has("setuptools", "1")
+    write_report(str(image), VERSION, set())
+    assert report(image)["packages"] == {}
+
+    host.has("torch", "1", needs=["setuptools>=1"])
+    write_report(str(image), VERSION, {"pip"})
+
+    assert report(image)["packages"] == {"pip": "1", "setuptools": "1", "torch": "1"}
+
+
 def test_the_report_has_all_packages_and_is_the_same_for_another_build(host):
     host.offer("public", "top", "3", needs=["tiny"])
     (host.folder / "more.txt").write_text("Top>=1  # tiny\n")
@@ -139,7 +152,7 @@ def test_the_report_has_all_packages_and_is_the_same_for_another_build(host):
     assert (first / "software.json").read_bytes() == (second / "software.json").read_bytes()
 
 
-@pytest.mark.parametrize("option", [""])
+@pytest.mark.parametrize("option", ["", "-e "])
 def test_the_report_has_the_commit_of_a_branch_but_no_login(host, option):
     # given a package in a repository
     code = host.folder / "code"
