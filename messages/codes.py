@@ -53,6 +53,8 @@ class WaitKind(StrEnum):
     """The node waits until `budget.per_hour` has room for its machine."""
     TRIAL = auto()
     """The node runs, but has not yet been ready for the `min_healthy_time` that its group sets."""
+    LOGIN_BUILD = auto()
+    """The node's job is not submitted until the login node has built an environment."""
 
 
 AT_SCHEDULER = frozenset({WaitKind.QUEUE, WaitKind.SCHEDULER})

@@ -34,7 +34,8 @@ from cluster_reconciler.messages.pools import served_by
 def leaving_of(view: RunStatus, nodes: Sequence[NodeStatus], desired: DesiredShape) -> Leaving:
     """Return what happens to the run with this status if the user leaves now."""
     if view.run.scheduled:
-        return kept_by("Slurm", view.nodes, pass_waits.describe(desired.stalled_waits()))
+        obstacle = desired.work_on_login() or pass_waits.describe(desired.stalled_waits())
+        return kept_by("Slurm", view.nodes, obstacle)
     logout = logout_remedy() if view.run.background else ""
     if is_controller() and not logout:
         return kept_by("the controller", view.nodes, spend=view.run.spend)

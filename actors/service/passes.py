@@ -41,7 +41,7 @@ from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.node import trust
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.slurm.chain import FAILURES_FILE, Chain, Trigger
-from cluster_reconciler.executors.providers.slurm.clients import FIRST_CONF
+from cluster_reconciler.executors.providers.slurm.clients import FIRST_CONF, PASS_JOB
 from cluster_reconciler.executors.providers.slurm.request import (
     SlurmOptions,
     pass_options,
@@ -231,6 +231,7 @@ class Passes:
         inherited = Inheritance.unseal(self._folder, sealed)
         own = {name: os.environ[name] for name in _OF_THIS_HOST if name in os.environ}
         own[FIRST_CONF] = inherited.environment.get("SLURM_CONF", "")
+        own[PASS_JOB] = self._job
         trusted = os.environ.get(trust.VARIABLE, "")
         os.environ.clear()
         os.environ.update(inherited.environment | own)
@@ -362,7 +363,13 @@ class Passes:
         self._defined = options, given
         return True
 
-    def is_done(self, run: StoredRun, file: LoadedShape, look: Callable[[], RunStatus]) -> bool:
+    def is_done(
+        self,
+        run: StoredRun,
+        file: LoadedShape,
+        look: Callable[[], RunStatus],
+        work_on_login: Callable[[], str] = str,
+    ) -> bool:
         """Set when the next pass starts, and return whether this one may exit.  Call it often."""
         if self._is_off or (now := monotonic()) < self._due:
             return False
@@ -373,6 +380,8 @@ class Passes:
         self._poll_s = _poll_interval(file)  # `apply` may have changed it.
         is_stuck = now > self._moved_at + STUCK_S and not self._sits_out(status, now)
         trigger = trigger_of(status, is_stuck=is_stuck, poll_s=self._poll_s)
+        if work_on_login():
+            trigger = None
         if trigger is None or now == self._moved_at:
             self._busy_at = now
         # The driver may be between two steps, or about to hear that a setup has ended.

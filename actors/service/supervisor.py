@@ -432,7 +432,7 @@ class Supervisor:
         if self._passes is None or service.is_ending:
             return False
         is_done = self._passes.is_done(
-            service.stored, desired.file, lambda: service.status(desired)
+            service.stored, desired.file, lambda: service.status(desired), desired.work_on_login
         )
         may_exit = (settings.is_detached or settings.is_slurm_job) and not settings.stays
         if desired.provisioning.is_deciding:  # Later passes never refuse a start.

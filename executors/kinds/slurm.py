@@ -114,6 +114,10 @@ class _Settings:
             check=_check,
         ),
     ]
+    build_on_login: Annotated[
+        bool | None,
+        Key("Builds `requirements` on the login node, before a job is submitted.  Default: false."),
+    ]
 
 
 def _text(name: str, group: GroupTable, settings: Values) -> str:
@@ -139,6 +143,39 @@ def why_no_passes(group: RunNodeGroupSpec, provider: "ProviderEntry") -> tuple[s
     if why := next(filter(needs.get, needs), None):
         return f"group {group.group_id} {why}, so it needs a reconciler that stays", WITHOUT_PASSES
     return None
+
+
+def _check_login_build(
+    findings: Findings, key_path: Path, group: GroupTable, settings: Values
+) -> None:
+    """Refuse a group whose jobs would not use the environment that the login node builds."""
+    from cluster_reconciler.executors.requirements import installs_packages
+
+    if installs_packages(group.of_lifecycle("setup") or ""):
+        findings.conflict(
+            key_path,
+            "its `setup` installs packages, so each node needs an environment of its own, which "
+            "`build_on_login` cannot build",
+            "list the packages in `requirements`, and name your own code in env.PYTHONPATH",
+        )
+    if re.search(r"(^|\s)--export=(?!(?i:ALL)(\s|$))", _text("sbatch", group, settings)):
+        findings.conflict(
+            key_path,
+            "with --export, its jobs may have another Python or index than `build_on_login` has",
+            "remove one of them, and set variables with `env`",
+        )
+    env = {**group.boot.env, **group.short.get("env", {})}
+    sbatch = _text("sbatch", group, settings)
+    has_gpus = _text("gpu", group, settings) not in {"", "0"} or re.search(
+        r"--gpus|--gres=\S*gpu", sbatch
+    )
+    is_conda = str(group.of_lifecycle("requirements")).endswith((".yml", ".yaml"))
+    cause = "with `build_on_login`, the installer cannot see the GPUs that it chooses packages for"
+    if has_gpus and is_conda and "CONDA_OVERRIDE_CUDA" not in env:
+        remedy = 'give their CUDA version, as in env.CONDA_OVERRIDE_CUDA = "12.4"'
+        findings.conflict(key_path, cause, remedy)
+    if has_gpus and env.get("UV_TORCH_BACKEND") == "auto":
+        findings.conflict(key_path, cause, 'name a backend, as in env.UV_TORCH_BACKEND = "cu128"')
 
 
 class _Slurm(login.SchedulerKind):
@@ -177,6 +214,8 @@ class _Slurm(login.SchedulerKind):
         self, findings: Findings, key_path: Path, group: GroupTable, settings: Values
     ) -> None:
         common_keys.check_workdir(findings, key_path, group, settings)
+        if settings.get("build_on_login") and group.of_lifecycle("requirements"):
+            _check_login_build(findings, key_path, group, settings)
         if re.search(r"(^|\s)--ch(d|di|dir)=", _text("sbatch", group, settings)):
             text = "--chdir in sbatch does not choose the folder in which the command runs"
             findings.notice(key_path, f'{text}; write workdir = "FOLDER" in its place')

@@ -311,6 +311,7 @@ def _wait_for_submissions(run: Connection, status: RunStatus, deadline: float) -
 
 def _is_being_submitted(node: NodeView) -> bool:
     is_busy = node.wait_kind in {None, WaitKind.OTHER, WaitKind.POLL, WaitKind.SCHEDULER}
+    is_busy = is_busy or node.wait_kind == WaitKind.LOGIN_BUILD
     return node.state == "starting" and is_busy and not (node.starts_alone or node.error)
 
 
@@ -363,7 +364,7 @@ def _has_own_limit(node: NodeView) -> bool:
     These steps can be very slow, so they do not count against the default timeout for starting
     nodes.
     """
-    if node.wait_kind in AT_SCHEDULER or node.wait_kind == WaitKind.TRIAL:
+    if node.wait_kind in {*AT_SCHEDULER, WaitKind.TRIAL, WaitKind.LOGIN_BUILD}:
         return True
     is_fetched = node.wait_kind == WaitKind.FETCH and not node.error
     return is_fetched or (node.state == "setup" and not node.last_failure)

@@ -39,6 +39,7 @@ from cluster_reconciler.actors.system.text import counted, listed, printable
 from cluster_reconciler.decider import RetryPolicy, expand_shape
 from cluster_reconciler.decider.lives.overtaken import overtaken
 from cluster_reconciler.decider.lives.pins import is_running_job, repinned
+from cluster_reconciler.executors.capabilities import by_kind
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.providers import started_files
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeStage, ShapeError, WaitKind
@@ -356,6 +357,11 @@ class DesiredShape:
         This queries the providers, so do not hold `lock`.
         """
         later_steps.check_change(shape, self.cluster.shape, self.cluster.internals.providers)
+
+    def work_on_login(self) -> str:
+        """Return why the reconciler cannot leave the login node to Slurm's passes yet, or ""."""
+        works = by_kind(self.cluster.internals.providers, lambda can: can.work_on_login)
+        return "; ".join(filter(None, (work() for work in works.values())))
 
     def quote(self, shape: ClusterShape) -> Quote | None:
         """Return what changing to this shape would cost.  Raises RequestRefused.

@@ -80,12 +80,9 @@ def prepare_keeper(directories: NodeDirectories, request: dict[str, Any]) -> Spe
     name = request["name"]
     spec = request["spec"]
     is_setup = request["is_setup"]
-    login = inherited_variables()
     folder = directories.folder(name)
-    spec.update(folder=folder, env={**login, **spec["env"]}, is_setup=is_setup)
-    if "environment" in spec:
-        spec["environment"]["state_dir"] = os.path.dirname(directories.root)
-        spec["environment"]["python"] = _base_python()
+    spec.update(folder=folder, is_setup=is_setup)
+    add_machine(spec, directories)
     add_gang_hosts(spec)
     directories.write(name, START_FILE, request["start"])
     logs = [path for paths in spec["sources"].values() for path in paths]
@@ -98,6 +95,14 @@ def prepare_keeper(directories: NodeDirectories, request: dict[str, Any]) -> Spe
     OF_KEEPER.after_setup = note
     OF_KEEPER.has_outputs = partial(has_unfetched, folder, directories.work(name))
     return spec  # type: ignore[no-any-return]
+
+
+def add_machine(spec: Spec, directories: NodeDirectories) -> None:
+    """Add this machine's variables, and its Python and folder for environments, to the spec."""
+    spec["env"] = {**inherited_variables(), **spec["env"]}
+    if "environment" in spec:
+        spec["environment"]["state_dir"] = os.path.dirname(directories.root)
+        spec["environment"]["python"] = _base_python()
 
 
 def _base_python() -> str:

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from cluster_reconciler.executors.node.environments.advice import on_network
 from cluster_reconciler.executors.node.environments.marker import BuildFailed
+from cluster_reconciler.executors.node.environments.progress import LATEST
 
 ERROR_LINES = 6
 _ASIDE = "ERROR: Ignored the following"
@@ -77,4 +78,4 @@ def run(
 
 def say(text: str) -> None:
     """Write a line to the node's log."""
-    os.write(1, f"{text}\n".encode("utf-8", "replace"))
+    os.write(1, f"{LATEST.note(text)}\n".encode("utf-8", "replace"))

@@ -19,6 +19,7 @@ from cluster_reconciler.executors.node.environments.marker import (
     is_environment,
     packages_in,
 )
+from cluster_reconciler.executors.node.environments.progress import LATEST, line_of, on_change
 
 
 def build_once(link: str, build: Callable[[str], None], secrets: list[str]) -> None:
@@ -27,7 +28,7 @@ def build_once(link: str, build: Callable[[str], None], secrets: list[str]) -> N
     earlier_failure = _stamp(f"{link}.failed")
     prefix = f"{link}.{os.uname().nodename}."
     with open(f"{link}.lock", "ab") as lock:
-        is_locked = _lock(lock.fileno())
+        is_locked = _lock(lock.fileno(), link)
         if is_complete(link):
             return
         if _stamp(f"{link}.failed") not in (None, earlier_failure):
@@ -41,7 +42,8 @@ def build_once(link: str, build: Callable[[str], None], secrets: list[str]) -> N
             os.unlink(link)  # Its folder was removed or changed.
         folder = prefix + os.urandom(4).hex()
         try:
-            build(folder)
+            with LATEST.shared(link, lambda line: _masked(line, secrets)):
+                build(folder)
             Path(folder, BUILT_FILE).write_bytes(packages_in(folder))
             with suppress(OSError):  # After a crash, the link must not lead to empty files.
                 subprocess.run(["sync", "-f", folder], stderr=subprocess.DEVNULL, check=False)
@@ -77,14 +79,15 @@ def _stamp(path: str) -> int | None:
         return None
 
 
-def _lock(descriptor: int) -> bool:
+def _lock(descriptor: int, link: str) -> bool:
     """Wait for the lock.  Return False if the disk has no locks."""
     try:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             say("waiting for another node, which builds the same Python environment")
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
+            with on_change(lambda: line_of(link), lambda line: say(f"another node: {line}")):
+                fcntl.flock(descriptor, fcntl.LOCK_EX)
     except OSError:
         return False
     return True

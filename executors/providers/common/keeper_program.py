@@ -220,6 +220,13 @@ def stored_start_program() -> bytes:
 
 
 @cache
+def login_build_program() -> bytes:
+    """Return the packed keeper that builds an environment on a login node."""
+    names = *MODULES, *_AGENTS[: _AGENTS.index("agent.stored_start") + 1], "agent.login_build"
+    return _packed(names, compiled=False)
+
+
+@cache
 def exec_program(order: str, *, is_local: bool, compiled: bool) -> bytes:
     """Build the helper program that carries out an `exec`, `cp` or `port-forward` on a node's
     machine.  Python runs it from standard input.

@@ -17,7 +17,7 @@ from cluster_reconciler.executors.node.protocol import Life, Ready, Spec
 from cluster_reconciler.executors.provider import BootstrapContext, ProviderError
 from cluster_reconciler.executors.providers.common.keeper_program import environment_program
 from cluster_reconciler.executors.providers.digest import life_digest
-from cluster_reconciler.executors.redaction.secret_references import parts_to_hide
+from cluster_reconciler.executors.redaction.secret_references import parts_to_hide, resolve_env
 from cluster_reconciler.executors.redaction.secret_words import secrets_of
 from cluster_reconciler.messages import (
     AttemptIdentity,
@@ -108,6 +108,31 @@ def node_spec(
             spec["time_limit"] = lifecycle.time_limit.total_seconds()
         if lifecycle.outputs and not life.is_setup:
             spec["fetch_timeout"] = lifecycle.fetch_timeout.total_seconds()
+    return spec
+
+
+def build_spec(boot: BootSpec) -> Spec:
+    """Return the spec of a keeper that only builds the environment.  Raises ReferenceUnresolved."""
+    env = resolve_env(boot.env, boot.env_file)
+    spec: Spec = {
+        "folder": "",
+        "verify": [],
+        "verify_time": 0,
+        "command": "",
+        "env": {"PYTHONUNBUFFERED": "1", **env},
+        "secrets": sorted(parts_to_hide(secrets_of(boot, env))),
+        "sources": {},
+        "ready": None,
+        "ready_after": 0,
+        "stop_time": 0,
+        "orphan_after": 0,
+        "open_files": None,
+        "owner_pidfd": None,
+        "swarm": None,
+    }
+    if shell := shell_of(boot):
+        spec["shell"] = shell
+    _add_environment(spec, boot.lifecycle or Lifecycle())
     return spec
 
 

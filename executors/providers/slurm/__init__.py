@@ -9,6 +9,7 @@
     records.py     recognises a job whose comment or name has been changed
     clients.py     runs Slurm's commands, and says what their failures mean
     chain.py       the jobs that run the reconciler itself
+    builds.py      builds environments on the login node
     diagnosis.py   the checks of `doctor`
 
 The provider is imported when it is first used, because checking a shape file does not need it.

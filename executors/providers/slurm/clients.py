@@ -29,6 +29,8 @@ does not answer.
 
 FIRST_CONF = "SLURM_CONF_AT_UP"
 """The variable that has the SLURM_CONF of `up` in a reconciler's job, where Slurm sets its own."""
+PASS_JOB = "SLURM_JOB_OF_PASS"  # noqa: S105
+"""The variable that has the job id of a pass.  It is "" on a login node, and unset for `up`."""
 
 _ENV = "env", "SLURM_TIME_FORMAT=%s"
 _CLUSTER = "SLURM_(CONF|CONF_SERVER|CLUSTERS)"
@@ -67,10 +69,11 @@ _IF_SILENT = (
 _SLEEPS = "sleeping and retrying", "temporarily disabled, retrying"
 """The messages with which `sbatch` announces a retry after a refusal.  It retries for two minutes.
 """
-_SUBMIT = f"""
+_FOR_JOB = f"""
 unset SLURM_TIME_FORMAT
 export {FUNCTIONS_VARIABLE}="$(grep -az ^BASH_FUNC_ /proc/$$/environ | head -c 90000 | base64)"
-exec 3>&1
+"""
+_SUBMIT = f"""{_FOR_JOB}exec 3>&1
 exit $({{ {{ "$@" 2>&1 >&3 3>&- 4>&-; echo $? >&4; }} | while IFS= read -r line || [ "$line" ]; do
   printf '%s\\n' "$line" >&2
   case $line in *"{_SLEEPS[0]}"* | *"{_SLEEPS[1]}"*) kill -s KILL -- -$$ ;; esac
@@ -230,6 +233,12 @@ class Clients:
         except ProviderError:
             return []
         return sorted({*re.findall(r"(?m)^partition\|(\S+)", output)})
+
+    def as_job(self) -> CommandAddress:
+        """Return the address at which a command runs on the login node with a job's variables."""
+        self.run("sbatch", "--version")  # This may add the PATH of a login shell.
+        words = *self._env, "/bin/sh", "-c", f'{_FOR_JOB}cd 2>/dev/null; exec "$@"', "sh"
+        return CommandAddress(words, login=self.login, unset=self._unset)
 
     def step(self, job: str, host: str, words: Sequence[str]) -> CommandAddress:
         """Return the `srun` command line that runs `words` on one host of a running job, as a

@@ -42,6 +42,7 @@ from cluster_reconciler.executors.providers.remote.provider import MachinesProvi
 from cluster_reconciler.executors.providers.remote.transport.host_names import parse_host
 from cluster_reconciler.executors.providers.slurm import allocations, diagnosis, jobs, partitions
 from cluster_reconciler.executors.providers.slurm.accounts import Accounts
+from cluster_reconciler.executors.providers.slurm.builds import LoginBuilds
 from cluster_reconciler.executors.providers.slurm.clients import Clients
 from cluster_reconciler.executors.providers.slurm.gangs import Gangs
 from cluster_reconciler.executors.providers.slurm.limits import Limits
@@ -423,6 +424,7 @@ class SlurmProvider(MachinesProvider):
         python: str = "python3",
         ssh_config: Path | str | None = None,
         unattended: timedelta | float = 0,
+        build_on_login: bool = False,
         **others: Any,  # noqa: ANN401
     ) -> None:
         """Create the provider.  This does not contact the cluster yet.
@@ -430,6 +432,7 @@ class SlurmProvider(MachinesProvider):
         - `login` is the SSH host on which to run Slurm's commands, or None to run them locally.
         - `settle_time` applies when `sbatch` times out, and so may or may not have submitted a job.
           It is how long to watch the queue for that job.
+        - `build_on_login` builds the environment of `requirements` before a job is submitted.
         - `others` are passed on to `MachinesProvider`.
 
         Durations are timedeltas or seconds.  Raises ValueError or ProviderError.
@@ -442,8 +445,9 @@ class SlurmProvider(MachinesProvider):
         away_s = duration("unattended", unattended).total_seconds()
         if python == "python3" and host is None:
             python = _python3_or_ours()
+        clients = Clients(host, python, full_path(ssh_config) if ssh_config else None)
         machines = SlurmMachines(
-            Clients(host, python, full_path(ssh_config) if ssh_config else None),
+            clients,
             python=python,
             poll_s=poll_s,
             timeout=unused_timeout(away_s, poll_s),
@@ -461,6 +465,11 @@ class SlurmProvider(MachinesProvider):
         self._has_unanswered = machines.has_unanswered
         self._why_never = machines.why_never
         self._lists_seldom = poll_s > SLOW_S
+        self._builds: LoginBuilds | None = None
+        if build_on_login:
+            self._builds = LoginBuilds(
+                clients, self._links, machines.folder / "built", self._groups
+            )
         self.is_pass = False
         """Whether Slurm runs the reconciler, so that the previous one had the same records."""
 
@@ -533,12 +542,22 @@ class SlurmProvider(MachinesProvider):
         """
         self._gangs.demands[run_id] = demand
 
+    def _groups(self) -> list[RunNodeGroupSpec]:
+        every = (group for demand in self._gangs.demands.values() for group in demand.groups())
+        return [group for group in every if group.provider == self.kind and group.count]
+
+    def work_on_login(self) -> str:
+        """Begin to build the environments of all steps, and return what is unfinished, or ""."""
+        return self._builds.unfinished() if self._builds else ""
+
     def prepare_lease(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, price_max: float
     ) -> CreateDeferred | None:
         """Return None if a machine may be requested now, or else `CreateDeferred`.  Nodes that will
         share a Slurm job are deferred until all of them have asked.
         """
+        if self._builds and (wait := self._builds.prepare(identity, spec, has_passes=self.is_pass)):
+            return wait
         return self._gangs.prepare(identity, spec) or super().prepare_lease(
             identity, spec, price_max
         )

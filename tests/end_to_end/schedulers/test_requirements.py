@@ -1,15 +1,19 @@
 """`requirements` on a real Slurm."""
 
+import json
 import shutil
 
 import pytest
 
-from tests.kits.schedulers.alice import alice_on
+from cluster_reconciler.actors.cli.exit_codes import INVALID, JOBS_FAILED
+from tests.kits.schedulers.alice import Alice
+from tests.kits.schedulers.box import HOME, INSIDE
 from tests.kits.waiting import until
-from tests.kits.wheels import UV, write_requirements
+from tests.kits.wheels import UV, wheel, write_requirements
 
 pytestmark = pytest.mark.server
 
+SLURM = {"hosts": 1}
 HELD_UV = '#!/bin/sh\nuntil [ -e ~/bin/go ]; do sleep 0.1; done\nexec ~/bin/real-uv "$@"\n'
 SWEEP = """
 unattended = "finish"
@@ -20,21 +24,170 @@ command = "(tiny; echo $VIRTUAL_ENV) >seen"
 restart = "never"
 outputs = ["seen"]
 """
+ON_LOGIN = "build_on_login = true\n"
+PASSES = 'reconciler = "job"\n'
+SECRET = "a-secret-of-alice"
+NEEDS = f"""
+requirements = "requirements.txt"
+env.UV_DEFAULT_INDEX = "http://alice:{SECRET}@127.0.0.1:8099"
+env.UV_HTTP_RETRIES = "0"
+"""
+FIRST = "[groups.first]\nprovider = 'cluster'\ncommand = 'true'\nrestart = 'never'\n"
+STEPS = f"{SWEEP}{NEEDS}after = ['first']\n{FIRST}"
 
 
-def test_slurm_jobs_share_one_environment_on_the_shared_disk(tmp_path):
-    with alice_on("slurm", tmp_path) as alice:
-        write_requirements(alice.folder)
-        shutil.copy(UV, alice.own_programs / "real-uv")
-        (alice.own_programs / "uv").write_text(HELD_UV)
-        (alice.own_programs / "uv").chmod(0o755)
-        alice.write(SWEEP, "requirements = 'requirements.txt'")
+@pytest.fixture(scope="module")
+def cluster(running_slurm):
+    """The index listens on the login node's loopback, which the compute node cannot reach."""
+    for version in "1.0", "2.0":
+        wheel(running_slurm.folder / "index/tiny", "tiny", version)
+    running_slurm.start("index", f"python3 -m http.server -b 127.0.0.1 -d {INSIDE}/index 8099")
+    running_slurm.until(lambda: ":8099 " in running_slurm.run("ss", "-ltn"))
+    return running_slurm
 
-        alice("up -d --no-wait")
-        until(lambda: "so far: building the Python" in alice("status"), lambda: alice("status"))
-        (alice.own_programs / "go").touch()
-        alice("wait")
 
-        first, second = (file.read_text() for file in alice.folder.glob("outputs/w-*/seen"))
-        assert first == second and first.startswith("tiny 1.0\n")
-        assert "cluster-reconciler/environments/" in first
+@pytest.fixture
+def alice(cluster):
+    """Her uv waits for `release`."""
+    with Alice(cluster) as made:
+        (made.folder / "requirements.txt").write_text("tiny==1.0\n")
+        shutil.copy(UV, made.own_programs / "real-uv")
+        (made.own_programs / "uv").write_text(HELD_UV)
+        (made.own_programs / "uv").chmod(0o755)
+        yield made
+        print(made.log.read_text())
+        made("down", code=None)
+    cluster.clear()
+
+
+def release(alice):
+    (alice.own_programs / "go").touch()
+
+
+def status_with(alice, words):
+    def status():
+        return " ".join(alice("status", code=None).split())
+
+    return until(lambda: words in (text := status()) and text, status)
+
+
+def failure_of_up(alice, code):
+    assert alice.up().outer.wait() == code
+    return " ".join(alice.log.read_text().split())
+
+
+def on_login_node(alice):
+    return alice.cluster.run("ps", "axww", "-o", "args")
+
+
+def assert_built_on(host, folder, version="1.0"):
+    first, second = (file.read_text() for file in folder.glob("outputs/w-*/seen"))
+    assert first == second and first.startswith(f"tiny {version}\n")
+    assert "/environments/" in first and f".{host}." in first
+
+
+def test_slurm_jobs_share_one_environment_on_the_shared_disk(alice):
+    write_requirements(alice.folder)
+    alice.write(SWEEP, "requirements = 'requirements.txt'")
+
+    alice("up -d --no-wait")
+    status_with(alice, "so far: building the Python")
+    release(alice)
+    alice("wait")
+
+    assert_built_on("n1", alice.folder)
+
+
+def test_compute_nodes_without_an_index_name_the_key(alice):
+    release(alice)
+    alice.write(SWEEP.replace("count = 2", "") + NEEDS)
+
+    assert "build_on_login" in failure_of_up(alice, JOBS_FAILED)
+
+
+def test_the_user_may_leave_once_the_login_node_has_built_for_a_later_step(alice):
+    # given a build that has not ended
+    alice.write(STEPS, ON_LOGIN + PASSES)
+    alice("up -d --no-wait")
+    status = status_with(alice, "so far: building the Python")
+    assert "too early to leave" in status and "the login node's build for w" in status
+    assert all("reconciler" in name for name in alice.cluster.jobs().values())
+    assert SECRET not in on_login_node(alice)
+
+    # when it ends, and nobody looks at the run
+    release(alice)
+    until(lambda: not alice.machines())
+
+    assert_built_on("box", alice.folder)
+
+
+def test_a_failed_build_ends_up_without_a_job(alice):
+    release(alice)
+    (alice.folder / "requirements.txt").write_text("absent\n")
+    alice.write(SWEEP + NEEDS, ON_LOGIN)
+    jobs = alice.cluster.jobs("all")
+
+    said = failure_of_up(alice, INVALID)
+
+    assert "the login node's build for w failed" in said and "absent was not found" in said
+    assert said.count("absent was not found") == 2  # As an event, and as the cause of the end.
+    assert SECRET not in said and alice.cluster.jobs("all").keys() <= jobs.keys()
+    assert (alice.cluster.folder / "index.log").read_text().count("GET /absent/") == 1
+
+
+@pytest.mark.parametrize("end", ["kill", pytest.param("interrupt", marks=pytest.mark.proof)])
+def test_a_build_ends_with_its_reconciler_and_the_next_one_serves_reused_machines(alice, end):
+    alice.write(f"{SWEEP}{NEEDS}reuse = true\nparallel = 1", ON_LOGIN)
+    up = alice.up()
+    until(lambda: "bin/uv" in on_login_node(alice))
+
+    getattr(up, end)()
+    until(lambda: "bin/uv" not in on_login_node(alice))
+    until(lambda: "cluster-reconciler-build" not in alice.run("ls", "/tmp"))
+    release(alice)
+    alice("up")
+
+    assert_built_on("box", alice.folder)
+
+
+def test_the_login_node_builds_over_ssh(alice, user):
+    release(alice)
+    shutil.copy(alice.folder / "requirements.txt", user.folder)
+    login = f"login = 'login'\nssh_config = '{alice.cluster.ssh_config()}'\nstate_dir = '~/far'"
+    alice.write(f"{SWEEP}{NEEDS}env.PATH = '{HOME}/bin:/usr/bin'\nshell = 'bash'", ON_LOGIN + login)
+    shutil.copy(alice.folder / "cluster.toml", user.folder)
+
+    user("up")
+
+    assert_built_on("box", user.folder)
+
+
+@pytest.mark.proof
+def test_a_build_outlasts_a_call_of_the_provider_but_not_setup_time(alice):
+    alice.write(f"retry.operation_timeout = '4s'{SWEEP}{NEEDS}setup_time = '14s'", ON_LOGIN)
+
+    said = failure_of_up(alice, INVALID)
+
+    assert "raise setup_time" in said and said.count("so far: building") == 1
+    assert "bin/uv" not in on_login_node(alice)
+
+
+@pytest.mark.proof
+def test_an_edit_for_a_later_step_keeps_the_pass_on_the_login_node_until_it_is_built(alice):
+    # given a first step that runs
+    release(alice)
+    held = STEPS.replace("'true'", "'until [ -e ~/done ]; do sleep 0.2; done'")
+    alice.write(held, ON_LOGIN + PASSES)
+    alice("up -d")
+
+    # when an edit fails, and is mended
+    (alice.folder / "requirements.txt").write_text("tiny==3.0\n")
+    alice("apply --yes")
+    status_with(alice, "too early to leave: the login node's build for w failed")
+    (alice.folder / "requirements.txt").write_text("tiny==2.0\n")
+    alice("apply --yes")
+    until(lambda: json.loads(alice("status --json"))["run"].get("pid") is None)
+    (alice.cluster.home / "done").touch()
+    until(lambda: not alice.machines())
+
+    assert_built_on("box", alice.folder, "2.0")
