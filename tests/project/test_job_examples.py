@@ -39,7 +39,7 @@ def test_the_code_shown_in_the_frameworks_guide_matches_the_recipe_files(
     for excerpt in blocks(page, "py"):
         assert any(all(part in one for part in excerpt.split("...\n")) for one in programs), excerpt
     copy = shutil.copytree(recipes, tmp_path / "recipes")
-    (copy / "uv/uv.lock").touch()  # The page asks for `uv lock` first.
+    (copy / "uv/uv.lock").write_text('requires-python = ">=3.9"')  # The page asks for `uv lock`.
     files = copy.glob("*/cluster.toml")
     assert [warning for file in files for warning in load_shape(file).warnings] == []
 

@@ -122,6 +122,7 @@ def judge_requirements(document: Document, checked: Checked, *, is_needed: bool)
         folder = folder_of("copy", checked, path)[1] or folder_of("workdir", checked, path)[1]
         notices = [*checks.notices_on_lines(lines, folder and full_path(document.file, folder))]
         notices += checks.notices_on_command(f"{setup}\n{command}")
+        notices += checks.notices_on_lock(file)
         for text in notices:
             document.caution(key_path, printable(text), LoggedNotice)
 

@@ -62,12 +62,21 @@ def _check_project(path: Path) -> None:
     if of_poetry and not has_packages:
         cause = "its dependencies are in [tool.poetry], which uv does not read"
         raise UnusableRequirements(cause, _EXPORT_POETRY)
-
-    from cluster_reconciler.actors.shapes.checks.uv_lock import outdated_packages  # noqa: PLC0415  # slow
-
-    if names := outdated_packages(project, lock):
+    if names := _outdated_packages(path):
         cause = f"{LOCK} is outdated: it differs from {PROJECT} in {some([*names], 3)}"
         raise UnusableRequirements(cause, "run `uv lock`")
+
+
+def _outdated_packages(project: Path) -> tuple[str, ...] | None:
+    from cluster_reconciler.actors.shapes.checks.uv_lock import outdated_packages  # noqa: PLC0415  # slow
+
+    return outdated_packages(_text(project), _text(project.with_name(LOCK)))
+
+
+def notices_on_lock(file: str) -> Iterator[str]:
+    """Yield a notice if the file is a project whose lock may be outdated without a refusal."""
+    if os.path.basename(file) == PROJECT and _outdated_packages(Path(file)) is None:
+        yield f"{LOCK} cannot be compared with {PROJECT}; check both with `uv lock --check`"
 
 
 def notices_on_lines(lines: list[str], code_folder: str) -> Iterator[str]:

@@ -29,8 +29,11 @@ _OWN_ENTRY = r'(?m)^source = \{ (editable|virtual) = "\." \}'
 
 
 @lru_cache(maxsize=4)
-def outdated_packages(project_text: str, lock_text: str) -> tuple[str, ...]:
-    """Return the packages whose requirements have certainly changed since the lock was made."""
+def outdated_packages(project_text: str, lock_text: str) -> tuple[str, ...] | None:
+    """Return the packages whose requirements have certainly changed since the lock was made.
+
+    Return None if one of the files is not understood.
+    """
     head, *entries = lock_text.split("\n[[package]]")  # Parsing all would take a second.
     own_entry = next((entry for entry in entries if re.search(_OWN_ENTRY, entry)), "")
     names: set[str] = set()
@@ -41,7 +44,7 @@ def outdated_packages(project_text: str, lock_text: str) -> tuple[str, ...]:
         for lines, locked in _lists(project, lock, settings):
             names.update(_differences(lines, locked, settings, _machines(lock)))
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
-        return ()  # uv accepts more than the standards do, and reports what it cannot read.
+        return None  # uv accepts more than the standards do, and reports what it cannot read.
     return tuple(sorted(names - {lock["package"].get("name")}))
 
 

@@ -104,6 +104,13 @@ def test_a_file_that_no_node_could_use_is_refused(files, advice):
     assert advice in str(fault)
 
 
+@pytest.mark.parametrize(("ending", "notices"), [("", 0), ("\n<<<<<<< HEAD", 1)])
+def test_a_lock_that_cannot_be_compared_gets_a_notice(ending, notices):
+    cautions = loading({**PROJECT, "uv.lock": LOCK + ending}).cautions
+
+    assert sum("uv lock --check" in caution.text for caution in cautions) == notices
+
+
 def test_an_outdated_lock_is_accepted_only_as_a_stored_run_has_it():
     assert loading({**PROJECT, "uv.lock": LOCK.replace("==1", "==2")}).faults
     shape = load("cluster.toml", needs_inputs=False).loaded.shape
