@@ -18,7 +18,7 @@ def pinned_lines(software: Software) -> Iterator[str]:
         if name.startswith(_CONDA):
             channel, separator, build = version.rpartition("::")
             of_conda.append(f"{channel}{separator}{name.removeprefix(_CONDA)}={build}")
-        elif " " in version:  # It came from a folder, and an index may have a stranger's package.
+        elif " " in version:  # It came from no index, where its name may be a stranger's.
             yield f"# {name} {version}"
         else:
             of_pip.append(f"{name} @ {version}" if "://" in version else f"{name}=={version}")

@@ -28,9 +28,9 @@ from cluster_reconciler.executors.node.directories import (
 )
 from cluster_reconciler.executors.node.files import has_unfetched, note_start
 from cluster_reconciler.executors.node.keeper.gang import add_gang_hosts
-from cluster_reconciler.executors.node.keeper.keeper import STATE_FILE
 from cluster_reconciler.executors.node.keeper.life import (
     LIFE_FILE,
+    STATE_FILE,
     begin,
     fence,
     finish,

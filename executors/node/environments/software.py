@@ -54,7 +54,10 @@ def _packages(folder: str, requested: set[str]) -> dict[str, str]:
                 name = re.search(r"(?m)^Name: *(\S+)", metadata)
                 version = re.search(r"(?m)^Version: *(\S+)", metadata)
                 if name and version:
-                    packages.setdefault(normalised(name[1]), _commit(path) or version[1])
+                    # Borrowed packages may name the folder in which conda has built them.
+                    is_direct = site.startswith(f"{folder}/") and _text(f"{path}/direct_url.json")
+                    release = version[1] + (" from a path or URL" if is_direct else "")
+                    packages.setdefault(normalised(name[1]), _commit(path) or release)
     return {name: version for name, version in packages.items() if name not in unused}
 
 
