@@ -46,7 +46,12 @@ from cluster_reconciler.executors.redaction.secret_words import (
     secrets_among,
     without_evident_secrets,
 )
-from cluster_reconciler.messages import BootSpec, LogicalNodeSpec, RunNodeGroupSpec
+from cluster_reconciler.messages import (
+    BootSpec,
+    DesiredNodeShape,
+    LogicalNodeSpec,
+    RunNodeGroupSpec,
+)
 from cluster_reconciler.messages.matrix import MatrixFiles, Row
 from cluster_reconciler.messages.records import MIXED, STAMPED, Fingerprints, MadeFrom, Settings
 from cluster_reconciler.messages.row_files import RowFiles
@@ -217,7 +222,9 @@ class TaskListings:
         return self._paths[first : bisect_left(self._paths, f"{folder}0")]  # "0" follows "/".
 
 
-def settings_of(boot: BootSpec, count: int, *, is_matrix: bool) -> Settings:
+def settings_of(
+    boot: BootSpec, count: int, *, is_matrix: bool, shape: DesiredNodeShape | None = None
+) -> Settings:
     """Return the settings that a job in a group of `count` nodes would get from this process."""
     together = bool(boot.lifecycle and boot.lifecycle.together)
     passed_on = {name: value for name, value in boot.env.items() if value.startswith(PLAIN_ENV)}
@@ -230,7 +237,16 @@ def settings_of(boot: BootSpec, count: int, *, is_matrix: bool) -> Settings:
         has_mounts=bool(boot.mounts),
         shards=boot.matrix_files.shards if boot.matrix_files else 0,
         requirements=boot.lifecycle.requirements_digest if boot.lifecycle else "",
+        pod_template=_template_digest(shape) if shape and shape.image else None,
     )
+
+
+def _template_digest(shape: DesiredNodeShape) -> str | None:
+    if not (template := shape.options.get("pod_template")):
+        return ""
+    from cluster_reconciler.executors.providers.kubernetes import template_digest  # noqa: PLC0415
+
+    return template_digest.template_digest(template)
 
 
 def _variable_digest(name: str, reference: str) -> str | None:

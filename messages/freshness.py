@@ -45,6 +45,7 @@ from cluster_reconciler.messages.verdicts import (
     Difference,
     Done,
     EnvFileChanged,
+    ImageChanged,
     InputChanged,
     LibraryChanged,
     NotDone,
@@ -68,6 +69,14 @@ class OwnFiles(Struct, frozen=True, gc=False):
     """The file's path, unless the task has a shard."""
 
 
+class Tag(Struct, frozen=True, gc=False):
+    """Says which tries had the image that a group's tag names now."""
+
+    name: str = ""
+    is_current: dict[str, bool] = {}
+    """The answer for each digest of software whose image could be compared."""
+
+
 class Wanted(Struct, frozen=True, gc=False):
     """The tasks that a group of jobs should have, and how they depend on other tasks."""
 
@@ -80,6 +89,8 @@ class Wanted(Struct, frozen=True, gc=False):
     own_files: tuple[tuple[TaskKey, OwnFiles], ...] = ()
     new_files: tuple[str, ...] = ()
     """The files that `files` in a `matrix` matches now, but that belong to none of the tasks."""
+    tags: dict[str, Tag] = {}
+    """The group's tag on each provider whose images are to be compared."""
 
     @property
     def is_matrix(self) -> bool:
@@ -183,7 +194,7 @@ def assess(
         before = {step: steps[step] for step in group.after}
         now = _Present(current.get(name, Fingerprints()), before, files, group.input_paths, mixed)
         now = now._replace(elsewhere=(elsewhere or {}).get(name, {}), after=wanted[name].after)
-        now = now._replace(code_gaps=group.code_gaps)
+        now = now._replace(code_gaps=group.code_gaps, tags=group.tags)
         own = dict(_verdicts(group, records, outputs or {}, now))
         if group.is_gang and (cancelled := [v for v in own.values() if type(v) is Cancelled]):
             own = dict.fromkeys(own, cancelled[0])
@@ -331,6 +342,7 @@ class _Present(NamedTuple):
     after: tuple[str, ...] = ()
     """All groups in `after`.  Unlike `steps`, this includes those that are not being assessed."""
     code_gaps: CodeGaps = CodeGaps()
+    tags: Mapping[str, Tag] = {}
 
     def with_own_files(self, own: OwnFiles) -> "_Present":
         """Return what one task would use, which has its own files among its inputs."""
@@ -406,7 +418,7 @@ class _Present(NamedTuple):
 
     def matches(self, job: JobRecord) -> bool:
         """Return whether the job is known to have had the present code, data and earlier steps."""
-        verdict = self.compare(job.made_from)
+        verdict = self.compare(job.made_from_with_software)
         return isinstance(verdict, Done) and not verdict.unknown
 
     def _changes(self, old: Fingerprints) -> Iterator[Change]:
@@ -417,6 +429,8 @@ class _Present(NamedTuple):
         if _differs(self._command_of(old), now.command):
             before, after = ((made.settings or Settings()).requirements for made in (old, now))
             yield CommandChanged(has_new_requirements=before != after)
+        elif (tag := self.tags.get(old.provider)) and tag.is_current.get(old.software) is False:
+            yield ImageChanged(tag.name)
         if _differs(old.env_file, now.env_file):
             yield EnvFileChanged()
         if old.settings and now.settings and old.settings != now.settings:
@@ -455,6 +469,8 @@ class _Present(NamedTuple):
             yield "command"
         if _is_unknown(old.env_file, now.env_file):
             yield "env_file"
+        if (tag := self.tags.get(old.provider)) and old.software not in tag.is_current:
+            yield "image"
         yield from _unknown_settings(old.settings or Settings(), now.settings or Settings())
         if now.inputs is None:
             if old.inputs != {}:
@@ -500,7 +516,7 @@ def _is_reproducible(
     """
     last = successes[-1]
     condition = outputs.get(last.id)
-    if isinstance(now.compare(last.made_from), Done):
+    if isinstance(now.compare(last.made_from_with_software), Done):
         remade = latest.result_id if latest and latest.outcome == "failed" else ""
         return condition in {"gone", "partial"} or remade == last.result_id != ""
     identical = (job for job in successes[:-1] if job.result_id == last.result_id != "")
@@ -521,10 +537,12 @@ def _verdicts(
         if record is None or record.outcome == "skipped":
             yield task, _NEVER_RUN
             continue
+        made = record.made_from_with_software if now.tags else record.made_from
         if own := own_files.get(task):
-            verdict = now.with_own_files(own).compare(record.made_from)
-        elif record.made_from != compared:  # Neighbours in a sweep are mostly made from the same.
-            compared, verdict = record.made_from, now.compare(record.made_from)
+            verdict = now.with_own_files(own).compare(made)
+        elif made != compared:  # Neighbours in a sweep are mostly made from the same.
+            compared = made
+            verdict = now.compare(made)
         reasons = verdict.reasons if isinstance(verdict, Stale) else ()
         if record.outcome == "cancelled":
             yield task, Cancelled(reasons)
@@ -542,6 +560,8 @@ def _changed_settings(old: Settings, new: Settings) -> Iterator[Change]:
     for key in ("count", "together", "shell", "shards"):
         if getattr(old, key) != getattr(new, key):
             yield SettingChanged(key)
+    if _differs(old.pod_template, new.pod_template):
+        yield SettingChanged("pod_template")
     for name, digest in new.env.items():
         if _differs(old.env.get(name), digest):
             yield SettingChanged(f"${name}")
@@ -563,6 +583,8 @@ def _unknown_settings(old: Settings, new: Settings) -> Iterator[Part]:
         yield "env"
     if old.has_mounts or new.has_mounts:
         yield "mounts"
+    if new.pod_template and old.pod_template is None:
+        yield "pod_template"
 
 
 def _changed_keys(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:

@@ -64,6 +64,10 @@ class Settings(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """The number of tasks among which `files` in a `matrix` has dealt its files."""
     requirements: str = ""
     """The digest of `requirements`.  The command's digest covers it, but cannot name the cause."""
+    pod_template: str | None = None
+    """A digest of the template's variables and volumes, or "" if it has none.  It is None without
+    an image, and in the records of older releases.
+    """
 
 
 class EarlierStep(Struct, frozen=True, omit_defaults=True, gc=False):
@@ -104,6 +108,8 @@ class Fingerprints(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fal
     """The fingerprint of the code in a `workdir` on this machine.  Unlike `code`, it names no
     snapshot, and only tells whether a result is stale.
     """
+    software: str = ""
+    """The `JobRecord.software` of the try.  Only the entries of a `checkpoint` store it."""
 
     @property
     def any_code(self) -> str | None:
@@ -252,6 +258,11 @@ class JobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
     def task(self) -> TaskKey:
         """Return the task's id, which is the same for every execution of that task."""
         return task_key(self.group, self.node, self.values)
+
+    @property
+    def made_from_with_software(self) -> MadeFrom:
+        """Return what the job started with, and the software that it reported at its end."""
+        return replace(self.made_from, software=self.software)
 
     @property
     def is_settled(self) -> bool:

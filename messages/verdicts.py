@@ -57,6 +57,12 @@ class SettingChanged(Struct, frozen=True, gc=False, tag=True):
     name: str
 
 
+class ImageChanged(Struct, frozen=True, gc=False, tag=True):
+    """The tag `name` has been built or pulled again, and names another image than the job had."""
+
+    name: str
+
+
 class LibraryChanged(Struct, frozen=True, gc=False, tag=True):
     """Another version is installed of a distribution that a call has imported."""
 
@@ -81,6 +87,7 @@ Change = (
     | CodeChanged
     | CommandChanged
     | EnvFileChanged
+    | ImageChanged
     | InputChanged
     | SettingChanged
     | LibraryChanged
@@ -122,6 +129,8 @@ Part = Literal[
     "env",
     "env_file",
     "mounts",
+    "image",
+    "pod_template",
     "inputs",
     "after",
     "checkpoint",

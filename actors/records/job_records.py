@@ -492,7 +492,8 @@ def _secrets_of(node: ManagedNode) -> tuple[frozenset[str], bool]:
 
 def _settings_at_start(node: ManagedNode, life: Life) -> Settings:
     spec = node.record.desired
-    return replace(settings_of(spec.boot, life.size, is_matrix=bool(spec.values)), outputs=None)
+    settings = settings_of(spec.boot, life.size, is_matrix=bool(spec.values), shape=spec.shape)
+    return replace(settings, outputs=None)
 
 
 def _with_output_entries(job: JobRecord, node: ManagedNode) -> JobRecord:
@@ -527,6 +528,7 @@ def _continued_from(
         provider=made.provider,
         settings=made.settings and replace(made.settings, outputs=None),
         after=made.after,
+        software=before.software if before else "",
     )
     return made.checkpoint if last in made.checkpoint else (*made.checkpoint, last)
 

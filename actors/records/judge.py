@@ -65,7 +65,9 @@ def sources_by_group(
         by_provider = {
             provider: replace(
                 sources_of(spec, portable_digest(spec), left_out),
-                settings=settings_of(spec.boot, group.count, is_matrix=name in shape.rows),
+                settings=settings_of(
+                    spec.boot, group.count, is_matrix=name in shape.rows, shape=spec.shape
+                ),
             )
             for provider, spec in specs.items()
         }

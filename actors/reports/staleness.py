@@ -17,6 +17,7 @@ from cluster_reconciler.messages.verdicts import (
     Difference,
     Done,
     EnvFileChanged,
+    ImageChanged,
     InputChanged,
     LibraryChanged,
     OldCheckpoint,
@@ -74,6 +75,8 @@ def reason_text(reason: Reason | Along) -> str:  # noqa: PLR0912 - one arm for e
             return _have_changed(paths or [name])
         case SettingChanged(name):
             return _have_changed([name])
+        case ImageChanged(name):
+            return f"the image {name} has changed"
         case LibraryChanged(name):
             return f"the version of {name} has changed"
         case OutputAdded(path):

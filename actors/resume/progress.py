@@ -33,6 +33,8 @@ from cluster_reconciler.messages.freshness import (
     DEALT_ANEW,
     Assessment,
     Running,
+    Tag,
+    Wanted,
     presumptions,
     to_run,
     wanted_in,
@@ -211,18 +213,36 @@ def progress_of(
     with closing(Fingerprinter(inform)) as fingerprinter:
         judge = FreshnessJudge(fingerprinter, found.homes(), found.condition_of, waits=True)
         past = found.jobs_of(history.starts[-1].record.run) if history.starts else []
-        assessment = judge.assess(wanted, sources, records, past)
+        tags = {}
+        # An interrupted start may have set out to repeat a job because of its image.
+        if mode is Mode.STALE or standing.asked_again:
+            tags = _present_tags(loaded, [*past, *records.values()], found)
+        assessment = judge.assess(_with_tags(wanted, tags), sources, records, past)
         if standing.asked_again:
             records = still_counting(standing, assessment)
-            assessment = judge.assess(wanted, sources, records, past)
+            assessment = judge.assess(_with_tags(wanted, tags), sources, records, past)
         shape = numbered(shape, history.starts, records, tasks)
         if shape.added_rows():
             wanted = wanted_in(shape)
             absent = tasks.difference(*(group.tasks for group in wanted.values()))
             outdated = absent & _outdated(assessment, mode)
             records = {task: job for task, job in records.items() if task not in outdated}
-            assessment = judge.assess(wanted, sources, records, past)
+            assessment = judge.assess(_with_tags(wanted, tags), sources, records, past)
     return Progress(shape, history, records, assessment)
+
+
+def _present_tags(
+    loaded: LoadedShape, jobs: list[JobRecord], found: Records
+) -> dict[str, dict[str, Tag]]:
+    if not any(entry.kind == "docker" for entry in loaded.providers.values()):
+        return {}
+    from cluster_reconciler.actors.resume.image_tags import present_tags  # noqa: PLC0415
+
+    return present_tags(loaded, jobs, [*found.homes()])
+
+
+def _with_tags(wanted: dict[str, Wanted], tags: dict[str, dict[str, Tag]]) -> dict[str, Wanted]:
+    return {name: replace(group, tags=tags.get(name, {})) for name, group in wanted.items()}
 
 
 def with_recorded_rows(shape: ClusterShape, history: History) -> ClusterShape:
@@ -284,7 +304,8 @@ def still_counting(standing: Standing, assessment: Assessment) -> dict[TaskKey, 
 
     def counts(task: TaskKey) -> bool:
         verdict = assessment.verdicts.get(task)
-        is_current = isinstance(verdict, Done) and not verdict.unknown
+        # Older releases did not record these two, and an upgrade must repeat no job.
+        is_current = isinstance(verdict, Done) and {*verdict.unknown} <= {"image", "pod_template"}
         return is_current or task not in standing.asked_again
 
     counting = {task: job for task, job in standing.records.items() if counts(task)}

@@ -5,6 +5,7 @@ from msgspec.structs import asdict, replace
 
 from cluster_reconciler.messages.freshness import (
     OwnFiles,
+    Tag,
     Wanted,
     assess,
     assess_reads,
@@ -35,6 +36,7 @@ from cluster_reconciler.messages.verdicts import (
     Difference,
     Done,
     EnvFileChanged,
+    ImageChanged,
     InputChanged,
     LibraryChanged,
     NotDone,
@@ -115,6 +117,9 @@ class Pipeline:
     [
         (made(), NOW, Done()),
         (given(count=2), given(count=3), stale(SettingChanged("count"))),
+        (given(pod_template=""), given(pod_template="a"), stale(SettingChanged("pod_template"))),
+        (given(), given(pod_template="a"), Done(("pod_template",))),
+        (given(), given(pod_template=""), Done()),
         (given(shell="bash"), given(), stale(SettingChanged("shell"))),
         (given(), given(together=True), stale(SettingChanged("together"))),
         (given(env={"LR": "1"}), given(env={"LR": "2"}), stale(SettingChanged("$LR"))),
@@ -530,3 +535,29 @@ def test_a_step_is_stale_while_a_new_file_has_no_task_before_it():
     found = assess(wanted, dict.fromkeys(wanted, NOW), records)
 
     assert found.verdicts == {ONE: Done(), BEST: stale(AfterStep("trial", "other_tasks"))}
+
+
+@pytest.mark.parametrize(
+    ("software", "made_from", "verdict"),
+    [
+        ("new", made(), Done()),
+        ("", made(), Done(("image",))),
+        ("old", made(), stale(ImageChanged("app"))),
+        ("old", made(command="old"), stale(CommandChanged())),
+        ("old", made(provider="another"), Done()),
+        (
+            "new",
+            made(checkpoint=(made(software="old"),)),
+            stale(OldCheckpoint((ImageChanged("app"),))),
+        ),
+    ],
+)
+def test_a_result_of_another_image_runs_again_with_the_steps_after_it(software, made_from, verdict):
+    run = Pipeline()
+    tags = {"": Tag("app", {"old": False, "new": True})}
+    run.wanted["prep"] = replace(run.wanted["prep"], tags=tags)
+
+    run.amend(PREP, software=software, made_from=made_from)
+
+    assert run.verdict(PREP) == verdict
+    assert run.runs(Mode.STALE) == ({PREP, ONE, TWO, BEST} if type(verdict) is Stale else set())

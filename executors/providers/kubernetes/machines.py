@@ -20,7 +20,7 @@ from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.machines import Address, Machine, Pace, Throttled, Traits
 from cluster_reconciler.executors.node.loop import FOREVER
-from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.provider import BootstrapContext, ProviderError
 from cluster_reconciler.executors.providers.common.first_process import (
     first_command,
     unused_timeout,
@@ -56,7 +56,19 @@ from cluster_reconciler.executors.providers.remote.agent.runner import LOST_AFTE
 from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
 from cluster_reconciler.executors.renting import Finding, failed_check
 from cluster_reconciler.executors.text import some
-from cluster_reconciler.messages import BootSpec, DesiredNodeShape, Disposition, RunNodeGroupSpec
+from cluster_reconciler.messages import (
+    AttemptIdentity,
+    BootSpec,
+    BootstrapSessionSpec,
+    CommandEnded,
+    DesiredNodeShape,
+    Disposition,
+    LeaseFacts,
+    LifeEnd,
+    RunNodeGroupSpec,
+    SessionObservation,
+)
+from cluster_reconciler.messages.lives import Software
 
 GRACE_S, KILL_S, FETCH_S = 30, 10, 120
 """These values set how many seconds Kubernetes gives a deleted pod before killing it.
@@ -100,6 +112,7 @@ class _Known(Struct):
     """The name and the uid of the machine's pod, as last listed."""
     first_pod: str = ""
     """The uid of the machine's first pod.  Replacement pods of a Job are never used."""
+    image_id: str = ""
 
 
 class KubernetesMachines:
@@ -266,6 +279,7 @@ class KubernetesMachines:
         known.pod = (pod["metadata"]["name"], pod["metadata"]["uid"]) if pod else None
         known.has_labels = pod is None or _has_labels(pod, last.tags)
         if pod is not None and known.first_pod in by_uid:
+            known.image_id = known.image_id or states.image_id_of(pod)
             machine = self._starts.judged(pod, self._machine(pod))
         elif job is not None and not known.first_pod:
             machine = self._jobs.without_pod(job)
@@ -278,6 +292,13 @@ class KubernetesMachines:
             machine = replace(machine, is_over=is_over)
         known.machine = machine
         return machine
+
+    def with_image_id(self, name: str, end: LifeEnd) -> LifeEnd:
+        """Add the image that the machine's pod was listed with to the end of a command in it."""
+        known = self._known.get(name)
+        if known is None or not known.image_id:
+            return end
+        return replace(end, software=replace(end.software or Software(), image_id=known.image_id))
 
     def _forget(self, known: _Known) -> None:
         self._starts.forget(known.first_pod)
@@ -588,6 +609,25 @@ class KubernetesProvider(MachinesProvider):
             **others,
         )
         self.machines.finishes_jobs = lambda: self.finishes_jobs
+
+    def start_bootstrap(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
+        """Start or attach to the node, and report its pod's image with the command's end."""
+        _, name = self._task_machines.of(context.identity, session.lease_id)
+
+        def report(seen: SessionObservation) -> None:
+            if isinstance(seen, CommandEnded):
+                seen = replace(seen, end=self.machines.with_image_id(name, seen.end))
+            context.report(seen)
+
+        super().start_bootstrap(session, replace(context, report=report))
+
+    def stop_command(
+        self, identity: AttemptIdentity, lease: LeaseFacts, life: int
+    ) -> LifeEnd | None:
+        """Stop the node's command, and return how it ended and with which image, if known."""
+        _, name = self._task_machines.of(identity, lease.lease_id)
+        end = super().stop_command(identity, lease, life)
+        return end and self.machines.with_image_id(name, end)
 
     def _boot_of(self, tags: Mapping[str, str]) -> BootSpec | None:
         identity = self._ownership.identity(tags)

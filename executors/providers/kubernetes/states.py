@@ -143,6 +143,14 @@ def seconds_since(time: str) -> float:
     return (datetime.now(UTC) - datetime.fromisoformat(time)).total_seconds()
 
 
+def image_id_of(pod: Json) -> str:
+    """Return the id of the image with which the node's container first started, or ""."""
+    container = _own_status(pod)
+    if container.get("restartCount"):  # A restart may have pulled another image.
+        return ""
+    return str(container.get("imageID") or "").rpartition("://")[2]
+
+
 def _own_status(pod: Json) -> Json:
     statuses = pod.get("status", {}).get("containerStatuses", ())
     return next((status for status in statuses if status["name"] == CONTAINER), {})

@@ -3,11 +3,13 @@
 from datetime import timedelta
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from cluster_reconciler.executors.node import reasons
 from cluster_reconciler.executors.node.machine import how_it_ended
 from cluster_reconciler.executors.providers.docker.disk import Disk
 from cluster_reconciler.messages import EndCause, LifeEnd
+from cluster_reconciler.messages.lives import Software
 
 CAUSES = {
     "stopped": "its container was stopped from outside",
@@ -56,6 +58,7 @@ class ContainerLife(Struct, frozen=True):
     """The seconds since the container last saved its command's state.  For a finished command, this
     tells how long ago it ended.
     """
+    software: Software | None = None
 
     @property
     def is_exit(self) -> bool:
@@ -82,7 +85,9 @@ class ContainerLife(Struct, frozen=True):
             cause, reason = _ENDS[self.end]
         ran = None if self.ran is None else timedelta(seconds=self.ran)
         ago = timedelta(seconds=self.age + late if self.end else 0)
-        return LifeEnd(self.number, cause, self.reason or reason, code, ran, ago)
+        return LifeEnd(
+            self.number, cause, self.reason or reason, code, ran, ago, software=self.software
+        )
 
 
 def parse(line: str, age: float = 0.0) -> ContainerLife | None:
@@ -108,4 +113,6 @@ def read(disk: Disk) -> ContainerLife | None:
     """
     if (note := disk.note("life")) is None:
         return None
-    return parse(note.data.partition(b"\n")[0].decode(errors="replace"), note.age)
+    life = parse(note.data.partition(b"\n")[0].decode(errors="replace"), note.age)
+    digits = disk.container["Image"].removeprefix("sha256:")  # Podman may leave that out.
+    return life and replace(life, software=Software(image_id=f"sha256:{digits}"))

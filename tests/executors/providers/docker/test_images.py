@@ -12,6 +12,7 @@ from tests.kits.control.fixtures import user  # noqa: F401 - a fixture
 from tests.kits.docker.docker_kit import IDLE
 from tests.kits.docker.engines import IMAGE
 from tests.kits.ssh.outage_kit import released_build
+from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.server
@@ -176,3 +177,37 @@ def test_a_job_that_was_not_restarted_for_another_image_retries_on_its_own(
         Path("1").touch()
 
         assert new_starts(2) == ["t-0=1", "t-1=2"]
+
+
+@pytest.mark.parametrize("first_run", ["ended", "killed", *proofs("kept")])
+def test_stale_repeats_the_results_of_a_rebuilt_tag_on_the_new_image(user, engine, first_run):  # noqa: F811
+    # given a result of the first image, and a local step after it
+    build(engine, 1)
+    job = "restart = 'never'\noutputs = 'v'\n"
+    write(
+        engine,
+        f"[groups.t]\nprovider = 'docker'\n{job}command = 'echo $V >v'\n"
+        f"[groups.last]\nafter = 't'\n{job}command = 'cp outputs/t-0/v v'\n",
+    )
+    user("up -d" if first_run == "ended" else "up -d --keep")
+    user("wait")
+    if first_run == "killed":
+        user.kill()
+    assert "has changed" not in user("plan --stale")
+
+    # when the tag moves
+    build(engine, 2)
+    assert f"the image {TAG} has changed" in user("plan --stale")
+    user("up --stale")
+
+    # then both are made again, and the result names its image
+    assert Path("outputs/last-0/v").read_text() == "2\n"
+    assert engine.api.inspect_image(TAG)["Id"] in user("origin outputs/t-0 --json")
+    assert "has changed" not in user("plan --stale")
+
+    # and without the image or the engine, nothing is stale
+    engine.api.remove_image(TAG, force=True)
+    assert "not checked for changes: image" in user("plan --stale")
+    shape = Path("cluster.toml")
+    shape.write_text(shape.read_text().replace(engine.host, f"{engine.host}-gone"))
+    assert "not checked for changes: image" in user("plan --stale")

@@ -88,6 +88,15 @@ def test_a_job_runs_end_to_end_under_the_restricted_pod_security_standard(projec
     assert outputs == ["set up 1000 yes\n"] * 2
     assert not project.cluster.pods()
 
+    # and a result knows its image and its template
+    origin = project.run("origin", "outputs/My_job-0", "--json")
+    assert re.search(r'"image_id": ?"\S*sha256:[0-9a-f]{64}"', origin)
+    assert "pod_template" not in project.run("results")
+    own["env"][0]["value"] = "no"
+    template = project.template(containers=[sidecar, own])
+    project.write(provider=f"namespace = 'strict'\n{template}", My_job=job)
+    assert "pod_template has changed" in project.run("results")
+
 
 def test_pods_can_connect_to_each_other_and_receive_secrets_that_are_absent_from_the_pod_manifests(
     project,
