@@ -75,6 +75,7 @@ class Tag(Struct, frozen=True, gc=False):
     name: str = ""
     is_current: dict[str, bool] = {}
     """The answer for each digest of software whose image could be compared."""
+    image_id: str = ""
 
 
 class Wanted(Struct, frozen=True, gc=False):

@@ -1,42 +1,49 @@
 """Asks container engines which images the tags of a shape's jobs name now.  It pulls nothing."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 
 from cluster_reconciler.actors.records.software import read_software
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.executors.capabilities import Capabilities
-from cluster_reconciler.executors.images import Image
+from cluster_reconciler.executors.images import Image, RunsImages
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.messages import RunNodeGroupSpec
+from cluster_reconciler.messages import ProviderKind, RunNodeGroupSpec
 from cluster_reconciler.messages.freshness import Tag
 from cluster_reconciler.messages.records import JobRecord
 
 
 def present_tags(
-    loaded: LoadedShape, jobs: Iterable[JobRecord], homes: Sequence[str]
+    loaded: LoadedShape,
+    engines: Mapping[ProviderKind, RunsImages],
+    jobs: Iterable[JobRecord],
+    homes: Sequence[str],
 ) -> dict[str, dict[str, Tag]]:
-    """Compare the images that the jobs had with their tags.  The keys are group and provider."""
+    """Compare the images that the jobs had with their tags.  The keys are group and provider.
+
+    `engines` are the providers that a program has made itself.
+    """
     digests: dict[tuple[str, str], set[str]] = {}
     for job in jobs:
         for made in (job.made_from_with_software, *job.made_from.checkpoint):
             digests.setdefault((job.group, made.provider), set()).add(made.software)
     tags: dict[str, dict[str, Tag]] = {}
     images: dict[tuple[str, str], Image | None] = {}
-    for group in _groups_on_docker(loaded):
+    for group in _groups_on_docker(loaded, engines):
         used = _image_ids(digests.get((group.group_id, group.provider), ()), homes)
         key = group.provider, group.shape.image
         if used and key not in images:
-            images[key] = _look_up(loaded, group)
+            engine = engines.get(group.provider)
+            images[key] = engine.image_of(group) if engine else _look_up(loaded, group)
         tags.setdefault(group.group_id, {})[group.provider] = _compared(images.get(key), used)
     return tags
 
 
-def _groups_on_docker(loaded: LoadedShape) -> Iterator[RunNodeGroupSpec]:
+def _groups_on_docker(loaded: LoadedShape, engines: Container[str]) -> Iterator[RunNodeGroupSpec]:
     for group in loaded.shape.groups:
         for spec in (*loaded.elsewhere.get(group.group_id, {}).values(), group):
             entry = loaded.providers.get(spec.provider)
-            if entry and entry.kind == "docker":
+            if spec.provider in engines or (entry and entry.kind == "docker"):
                 yield spec
 
 
@@ -56,4 +63,5 @@ def _compared(image: Image | None, used: Mapping[str, str]) -> Tag:
     if image is None:
         return Tag()
     short_id = f"sha256:{image.id}"
-    return Tag(image.name, {digest: had.startswith(short_id) for digest, had in used.items()})
+    is_current = {digest: had.startswith(short_id) for digest, had in used.items()}
+    return Tag(image.name, is_current, image.id)

@@ -3,8 +3,9 @@
 import os
 from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
+from typing import TYPE_CHECKING
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.client.selection import current_directory
@@ -28,7 +29,7 @@ from cluster_reconciler.executors.kinds import DEFAULT
 from cluster_reconciler.executors.made_from import Fingerprinter
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.text import printable
-from cluster_reconciler.messages import ClusterShape
+from cluster_reconciler.messages import ClusterShape, ProviderKind
 from cluster_reconciler.messages.freshness import (
     DEALT_ANEW,
     Assessment,
@@ -51,6 +52,9 @@ from cluster_reconciler.messages.verdicts import (
     Stale,
 )
 
+if TYPE_CHECKING:
+    from cluster_reconciler.executors.images import RunsImages
+
 Inform = Callable[[str], None]
 
 
@@ -58,6 +62,8 @@ class ProgramShape(LoadedShape, frozen=True, kw_only=True):
     """Stands for the shape file of a run that a Python program defines.  Its `file` is empty."""
 
     project: str
+    engines: dict[ProviderKind, "RunsImages"] = field(default_factory=dict)
+    """The program's providers that can look up an image."""
 
 
 class History(Struct, frozen=True):
@@ -234,11 +240,12 @@ def progress_of(
 def _present_tags(
     loaded: LoadedShape, jobs: list[JobRecord], found: Records
 ) -> dict[str, dict[str, Tag]]:
-    if not any(entry.kind == "docker" for entry in loaded.providers.values()):
+    engines = loaded.engines if isinstance(loaded, ProgramShape) else {}
+    if not engines and not any(entry.kind == "docker" for entry in loaded.providers.values()):
         return {}
     from cluster_reconciler.actors.resume.image_tags import present_tags  # noqa: PLC0415
 
-    return present_tags(loaded, jobs, [*found.homes()])
+    return present_tags(loaded, engines, jobs, [*found.homes()])
 
 
 def _with_tags(wanted: dict[str, Wanted], tags: dict[str, dict[str, Tag]]) -> dict[str, Wanted]:

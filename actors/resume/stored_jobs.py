@@ -20,10 +20,13 @@ from cluster_reconciler.actors.resume.progress import Inform, Progress, project_
 from cluster_reconciler.actors.resume.refusals import refuse_without_inputs
 from cluster_reconciler.actors.resume.returning_rows import returning_to
 from cluster_reconciler.actors.resume.state_file import stored_in, write_store
+from cluster_reconciler.actors.runtime.monitors.images import move_pin
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.executors.images import ImageId
 from cluster_reconciler.messages import ClusterShape
 from cluster_reconciler.messages.records import JobRecord
 from cluster_reconciler.messages.start_mode import Mode
+from cluster_reconciler.messages.verdicts import Stale
 
 
 def with_earlier_work(
@@ -92,6 +95,8 @@ def _take_over(
         progress = gathering.progress_of_takeover(loaded, facts, start.id, inform)
     if progress:
         facts = gathering.with_own_jobs(facts, progress)
+        if mode is Mode.STALE:
+            _renew_images(folder, progress)
 
     keeping = keep(facts, datetime.now(UTC))
     records = returning.place(keeping) if returning else []
@@ -102,6 +107,17 @@ def _take_over(
     for line in advice.takeover_lines(progress, stored, mode, wording):
         inform(line)
     return loaded.shape
+
+
+def _renew_images(folder: RunFolder, progress: Progress) -> None:
+    """Let stale jobs run on their tag's present image, and not on that of the run's start."""
+    assessment = progress.assessment
+    stale = {task[0] for task, verdict in assessment.verdicts.items() if type(verdict) is Stale}
+    for group in progress.shape.groups:
+        if group.group_id in stale:
+            tag = assessment.groups[group.group_id].tags.get(group.provider)
+            if tag and tag.image_id:
+                move_pin(folder.store, group.group_id, ImageId(tag.image_id))
 
 
 def _add_records(records: list[JobRecord], start: StartRecord, homes: dict[str, str]) -> None:

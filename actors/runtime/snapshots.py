@@ -25,7 +25,7 @@ from cluster_reconciler.actors.records import commits
 from cluster_reconciler.actors.records.same_code import Narrowed, SameCode
 from cluster_reconciler.actors.reports.status import NodeStatus
 from cluster_reconciler.actors.reports.versions import awaits_restart
-from cluster_reconciler.actors.runtime.monitors.images import Images
+from cluster_reconciler.actors.runtime.monitors.images import Images, pins_file
 from cluster_reconciler.actors.system.text import listed
 from cluster_reconciler.decider import ClusterState
 from cluster_reconciler.decider.lives.pins import with_old_settings
@@ -68,7 +68,7 @@ class Snapshots:
         """
         self._folder = None if store is None else f"{store}.code"
         self.are_stored = store is not None
-        self.images = None if store is None else Path(f"{store}.code", "images.json")
+        self.images = None if store is None else pins_file(store)
         """The file that records which container image each group is pinned to, if the run is
         stored.
         """

@@ -46,7 +46,7 @@ from cluster_reconciler.actors.start.last_run import StartRequest
 from cluster_reconciler.actors.start.loop import follow_table
 from cluster_reconciler.actors.start.table import StartStep, Way
 from cluster_reconciler.actors.store.file import RunStore, StoreRefused, StoreTooNew
-from cluster_reconciler.executors.capabilities import Capabilities
+from cluster_reconciler.executors.capabilities import Capabilities, by_kind
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages import ClusterShape, RunId
@@ -231,6 +231,8 @@ class _Program:
     ) -> None:
         self._launch = launch
         self._providers = launch.providers
+        if isinstance(loaded, ProgramShape):
+            loaded = replace(loaded, engines=by_kind(launch.providers, lambda can: can.images))
         self._loaded = loaded
         self._store = store
         self._mode = mode

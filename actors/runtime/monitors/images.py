@@ -56,10 +56,7 @@ class Images:
         self._providers = by_kind(providers, lambda can: can.images)
         self._shape, self._file = shape, file
         self._lock = threading.RLock()
-        self._pins: dict[NodeGroupId, _Pin] = {}
-        if file is not None and self._providers:
-            with suppress(OSError, msgspec.DecodeError):  # Then `adopt` finds them again.
-                self._pins = msgspec.json.decode(file.read_bytes(), type=dict[NodeGroupId, _Pin])
+        self._pins = _read_pins(file) if file is not None and self._providers else {}
         for provider in self._providers.values():
             provider.pin_images_in(self)
 
@@ -163,13 +160,36 @@ class Images:
                 return
             self._pins[group] = pin
             if self._file is not None:
-                try:
-                    self._file.parent.mkdir(0o700, exist_ok=True)
-                    new = self._file.with_suffix(".new")
-                    new.write_bytes(msgspec.json.encode(self._pins))
-                    new.replace(self._file)
-                except OSError as error:
-                    logger.warning("{}; after a takeover {} may get a newer image", error, group)
+                _write_pins(self._file, self._pins, group)
+
+
+def pins_file(store: Path) -> Path:
+    """Return the file with the image of each group of the run that has this state file."""
+    return Path(f"{store}.code", "images.json")
+
+
+def move_pin(store: Path, group: NodeGroupId, image: ImageId) -> None:
+    """Give a group's next containers another image, before a reconciler takes over its run."""
+    pins = _read_pins(pins_file(store))
+    if group in pins:
+        pins[group] = _Pin(image, pins[group].command)
+        _write_pins(pins_file(store), pins, group)
+
+
+def _read_pins(file: Path) -> dict[NodeGroupId, _Pin]:
+    with suppress(OSError, msgspec.DecodeError):  # Then `adopt` finds them again.
+        return msgspec.json.decode(file.read_bytes(), type=dict[NodeGroupId, _Pin])
+    return {}
+
+
+def _write_pins(file: Path, pins: dict[NodeGroupId, _Pin], changed: NodeGroupId) -> None:
+    try:
+        file.parent.mkdir(0o700, exist_ok=True)
+        new = file.with_suffix(".new")
+        new.write_bytes(msgspec.json.encode(pins))
+        new.replace(file)
+    except OSError as error:
+        logger.warning("{}; after a takeover {} may get another image", error, changed)
 
 
 def _rebuilt(

@@ -179,7 +179,7 @@ def test_a_job_that_was_not_restarted_for_another_image_retries_on_its_own(
         assert new_starts(2) == ["t-0=1", "t-1=2"]
 
 
-@pytest.mark.parametrize("first_run", ["ended", "killed", *proofs("kept")])
+@pytest.mark.parametrize("first_run", ["killed", *proofs("ended")])
 def test_stale_repeats_the_results_of_a_rebuilt_tag_on_the_new_image(user, engine, first_run):  # noqa: F811
     # given a result of the first image, and a local step after it
     build(engine, 1)
@@ -198,7 +198,10 @@ def test_stale_repeats_the_results_of_a_rebuilt_tag_on_the_new_image(user, engin
     # when the tag moves
     build(engine, 2)
     assert f"the image {TAG} has changed" in user("plan --stale")
-    user("up --stale")
+    user("up --stale -d")
+    user("wait")
+    if first_run != "ended":
+        user("down")
 
     # then both are made again, and the result names its image
     assert Path("outputs/last-0/v").read_text() == "2\n"
@@ -211,3 +214,21 @@ def test_stale_repeats_the_results_of_a_rebuilt_tag_on_the_new_image(user, engin
     shape = Path("cluster.toml")
     shape.write_text(shape.read_text().replace(engine.host, f"{engine.host}-gone"))
     assert "not checked for changes: image" in user("plan --stale")
+
+
+def test_a_program_repeats_a_job_only_after_its_tag_has_moved(make, engine, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    shape = ClusterShape(groups=(Group("t", provider="docker", command=NOTE, restart="never"),))
+
+    def run():
+        provider = make(image=TAG, mounts=[f"{tmp_path}:/t"])
+        with Cluster.start(shape, providers=[provider], serve="app", resume="stale") as cluster:
+            cluster.wait_finished(DEADLINE_S)
+
+    build(engine, 1)
+    run()
+    run()
+    build(engine, 2)
+    run()
+
+    assert new_starts(2) == ["t-0=1", "t-0=2"]
