@@ -106,10 +106,11 @@ class OwnEngine:
         """For what an import cannot set."""
         made = self.api.create_container(base, "true", host_config={"NetworkMode": "host"})
         is_podman = "Podman" in str(self.api.version()["Components"])  # It ignores `conf`.
-        stop = (
-            f"STOPSIGNAL {config['StopSignal']}" if is_podman and "StopSignal" in config else None
-        )
-        self.api.commit(made, *name.split(":"), conf=config, changes=stop)
+        lines = [f"ENV {variable}" for variable in config.get("Env", ())]
+        if "StopSignal" in config:
+            lines.append(f"STOPSIGNAL {config['StopSignal']}")
+        changes = "\n".join(lines) if is_podman and lines else None
+        self.api.commit(made, *name.split(":"), conf=config, changes=changes)
         self.api.remove_container(made)
         return name
 
