@@ -143,10 +143,14 @@ class LoginBuilds:
         own = _recipe_of(spec)
         if not self._is_in_job:
             return self._links.run(self._prepare(identity, own, has_passes=has_passes))
-        if own and not (self._marks / own.key).exists():
-            advice = "run `apply` on a login node, and stay until `status` lets you leave"
-            raise ProviderError(f"{own.title} has not finished", needs_user=True, advice=advice)
+        if own and (cause := self._why_unmarked(own)):
+            raise ProviderError(cause, retry_after=ASK_MAX_S, needs_user=True)
         return None
+
+    def _why_unmarked(self, recipe: _Recipe) -> str:
+        if (self._marks / recipe.key).exists():
+            return ""
+        return f"{recipe.title} has not finished; run `apply` on a login node"
 
     async def _prepare(
         self, identity: AttemptIdentity, own: _Recipe | None, *, has_passes: bool
@@ -186,12 +190,16 @@ class LoginBuilds:
 
         async def look() -> str:
             self._follow_groups()
+            if self._is_in_job:  # This pass must end, but the user should not learn it too late.
+                causes = filter(None, map(self._why_unmarked, self._recipes.values()))
+                self._links.notices.warn("builds on the login node", next(causes, None))
+                return ""
             built = {key for key, build in self._builds.items() if build.is_built}
             build = self._first_unfinished([r for k, r in self._recipes.items() if k not in built])
             return str(build.failure or f"the run needs {build.wait.what}") if build else ""
 
         with suppress(ProviderError):  # The provider is closed.
-            return "" if self._is_in_job else self._links.run(look())
+            return self._links.run(look())
         return ""
 
     def _follow_groups(self) -> None:
