@@ -253,7 +253,7 @@ def _become(order: Order, streams: list[int], key: str) -> NoReturn:
         os.chdir(order["work"])  # Again, because entering a namespace leaves it.
         shell, *arguments = order["words"]
         launcher = launcher_of(environment_of(order["folder"]))
-        words = [*launcher, os.path.expanduser(shell), *arguments]
+        words = [*map(os.fsencode, launcher), os.path.expanduser(shell), *arguments]
         env = {**_environment(order), EXEC_VARIABLE: key}
         os.execvpe(words[0], words, env)  # noqa: S606
     except (OSError, ValueError) as error:
