@@ -170,15 +170,15 @@ def write_job(spec: Spec, first: Sequence[str] = (), last: Sequence[str] = ()) -
     opening = ["trap - INT QUIT", "exec 2>&3", "cr_apart=", *first, environment.prepare(spec)]
     lines = [f": >{FOLDER}/job", *opening]
     if shell := spec.get("shell"):
-        lines += [f"echo shell >{FOLDER}/stage", f"command -v {quote(shell[0])} >/dev/null || exit"]
+        lines += [_enter("shell"), f"command -v {quote(shell[0])} >/dev/null || exit"]
     for number, line in enumerate(spec["verify"]):
-        lines += [f"echo verify-{number} >{FOLDER}/stage", "cr_say verifying"]
+        lines += [_enter(f"verify-{number}"), "cr_say verifying"]
         lines += [f"{environment.run(spec, line)} 3>&- || exit"]
     if spec["ready"] and (port := spec["ready"]["port"]):
-        lines += [_LISTENS, f"echo port >{FOLDER}/stage", f"cr_listens {port:04X} && exit 1"]
+        lines += [_LISTENS, _enter("port"), f"cr_listens {port:04X} && exit 1"]
     if "before_stop" in spec:
         lines += _write_before_stop(spec, opening)
-    lines += ["cr_say running", *last, f"echo running >{FOLDER}/stage", "exec 3>&-"]
+    lines += ["cr_say running", *last, _enter("running"), "exec 3>&-"]
     for descriptor, stream in enumerate(("stdout", "stderr"), 1):
         for path in spec["sources"][stream]:
             # What an earlier life has written was shown then.
@@ -200,6 +200,14 @@ def write_job(spec: Spec, first: Sequence[str] = (), last: Sequence[str] = ()) -
             "a command or variable of the node has a NUL character", advice="remove it"
         )
     return f"printf '%s\\n' {quote(job)} >{FOLDER}/job"
+
+
+def _enter(stage: str) -> str:
+    """Return shell code that notes the job's next stage in the first line of its file.
+
+    The file is overwritten in place, because a reader that finds it empty takes the job for gone.
+    """
+    return f"echo {stage} 1<>{FOLDER}/stage"
 
 
 def _write_before_stop(spec: Spec, opening: Sequence[str]) -> list[str]:
