@@ -33,10 +33,13 @@ def parse(text: str) -> CondaFile:
         if not isinstance(item, yaml.MappingNode):
             dependencies.append(_package(item))
             continue
-        for key, lines in _mapping(item, "this", _LIST_THEM).items():
-            if key != "pip":
+        for key, value in _mapping(item, "this", _LIST_THEM).items():
+            if key == "pip":
+                pip += map(_text, _items(value, "pip"))
+            elif re.fullmatch(r"sel\((linux|osx|unix|win)\)", key):
+                dependencies.append(f"{key}: {_package(value)}")
+            else:
                 raise _invalid(item, "only `pip` may have a colon in `dependencies`", _LIST_THEM)
-            pip += map(_text, _items(lines, "pip"))
     if not dependencies and not pip:
         raise InvalidCondaFile("it has no `dependencies`", _LIST_THEM)
     channels = [*map(_channel, _items(sections.get("channels"), "channels"))]

@@ -27,7 +27,8 @@ CONDA_SUFFIXES = ".yml", ".yaml"
 BYTES_MAX = 8 * 1024 * 1024
 """The size limit of all files together.  They travel in one message of at most 16 MiB."""
 FILES_MAX = 500
-DEPTH_MAX = 100
+DEPTH_MAX = 250
+"""The longest chain of `-r` lines.  Each takes three of the 1000 frames that Python allows."""
 REMEMBERED_MAX = 32
 UNREADABLE = "unreadable"
 """Stands for the digest of files that cannot be read."""
@@ -51,6 +52,8 @@ _INSTALLS = lazy_pattern(
 )
 _VARIABLE = lazy_pattern(r"://[^\s/]*@|\$\{(\w+)\}")
 """Matches the login of a URL, which is skipped, or a variable."""
+_YAML = lazy_pattern(r"""(?m)^[ \t]*(- |\{|["']?\w+["']? *:(\s|\[|$))""")
+"""Matches a key or an entry of a list, which no file in pip's format has."""
 _CHANNEL_TOKEN = lazy_pattern(r"://[^\s/]+/t/([\w-]+)/")
 _CHANNEL_VARIABLE = lazy_pattern(r"://[^\s/]*@|/t/[^/]+/|\$\{?(\w+)")
 """Matches the login or token of a conda channel, which is skipped, or a variable."""
@@ -101,10 +104,8 @@ def read(path: str) -> Packed:
     try:
         if path.endswith(".toml"):
             reader.add_project()
-        elif path.endswith(CONDA_SUFFIXES):
-            reader.add_conda()
         else:
-            reader.add_requirements(path, os.path.basename(path))
+            reader.add_first()
     except OSError as error:
         cause = f"{error.filename} cannot be read: {error.strerror}"
         raise UnusableRequirements(cause, "correct the path", (*reader.paths,)) from None
@@ -114,7 +115,7 @@ def read(path: str) -> Packed:
     variables = (*sorted(reader.variables),)
     with _remembering:
         known = _remembered.pop(digest, None)
-        name = known.name if known else os.path.basename(path)
+        name = known.name if known else reader.name
         data = known.data if known else _encoded(reader.files)
         packed = Packed(digest, name, (*reader.paths,), data, (*reader.passwords,), variables)
         remember(packed)
@@ -188,32 +189,33 @@ class _Reader:
         self._names: dict[str, str] = {}
         self._bytes_left = BYTES_MAX
         self._depth = 0
+        self.name = os.path.basename(top)
         self.files: dict[str, bytes] = {}
         self.paths: list[str] = []
         self.passwords: list[str] = []
         self.variables: set[str] = set()
         self.hash = sha256()
 
-    def add_requirements(self, path: str, name: str) -> None:
-        """Add a requirements file, and everything local that it refers to."""
-        self._names[os.path.realpath(path)] = name
-        if self._depth == DEPTH_MAX:
-            raise UnusableRequirements(
-                f"its `-r` lines form a chain of more than {DEPTH_MAX} files",
-                "run `uv pip compile FILE -o flat.txt`, and name that file",
-            )
-        self._depth += 1
-        self._add_lines(self._text(path), path, name)
-        self._depth -= 1
+    def add_first(self) -> None:
+        """Add a file of pip or conda, under a name whose suffix tells a node which it is."""
+        text = self._text(self._top)
+        stem, suffix = os.path.splitext(self.name)
+        if self.name.lower().endswith(CONDA_SUFFIXES):
+            if _YAML.search(text) or not text.strip():
+                self.name = stem + suffix.lower()
+                self._add_conda(text)
+                return
+            self.name += ".txt"
+        self._names[os.path.realpath(self._top)] = self.name
+        self._add_lines(text, self._top, self.name)
 
-    def add_conda(self) -> None:
+    def _add_conda(self, text: str) -> None:
         """Add an `environment.yml` as JSON, which a node can read without a library.
 
         Its section `pip` becomes a requirements file, whose name the JSON has under that key.
         """
         from cluster_reconciler.executors import conda_file  # noqa: PLC0415  # imports PyYAML
 
-        text = self._text(self._top)
         self.hash.update(b"conda")  # Under another suffix, the same text means something else.
         try:
             file = conda_file.parse(text)
@@ -224,17 +226,26 @@ class _Reader:
             self.variables.update(filter(None, _CHANNEL_VARIABLE.findall(channel)))
         pip = "pip.txt" if file.pip else ""
         wanted = {**msgspec.structs.asdict(file), "pip": pip}
-        self.files[os.path.basename(self._top)] = msgspec.json.encode(wanted)
+        self.files[self.name] = msgspec.json.encode(wanted)
         if pip:
             self._add_lines("\n".join(file.pip), self._top, pip)
 
     def _add_lines(self, text: str, path: str, name: str) -> None:
         """Add the requirements `text`, which is from the file `path`."""
+        if self._depth == DEPTH_MAX:
+            raise UnusableRequirements(
+                f"its `-r` lines form a chain of more than {DEPTH_MAX} files",
+                "run `uv pip compile FILE -o flat.txt`, and name that file",
+            )
         # Comments go first, since a backslash at the end of one must not swallow the next line.
         lines = [re.sub(r"(^|\s+)#.*", "", line) for line in text.splitlines()]
         lines = "".join(f"{line}\n" for line in lines).replace("\\\n", "").splitlines()
         self.variables.update(name for line in lines for name in _VARIABLE.findall(line) if name)
-        self.files[name] = "".join(f"{self._line(line, path)}\n" for line in lines).encode()
+        self._depth += 1
+        for number, line in enumerate(lines):  # A generator would deepen the recursion for `-r`.
+            lines[number] = f"{self._line(line, path)}\n"
+        self._depth -= 1
+        self.files[name] = "".join(lines).encode()
 
     def add_project(self) -> None:
         """Add a `pyproject.toml` with its lock, and the local packages that the lock names."""
@@ -294,7 +305,8 @@ class _Reader:
             base = re.sub(r"[^\w.+!-]", "_", os.path.basename(path))  # It then needs no quotes.
             if match.re is _INCLUDE:
                 name = f"{number}-{base}"
-                self.add_requirements(path, name)
+                self._names[os.path.realpath(path)] = name
+                self._add_lines(self._text(path), path, name)
             else:
                 name = f"packages-{number}" + ("" if os.path.isdir(path) else f"/{base}")
                 self._names[os.path.realpath(path)] = name

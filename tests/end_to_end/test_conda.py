@@ -105,6 +105,15 @@ def test_a_build_of_another_system_fails_with_the_package_and_a_remedy(user):
     assert "osx_0 does not exist" in said and "--from-history" in said and not reports()
 
 
+def test_a_selector_chooses_the_packages_of_the_nodes_system(user):
+    write_environment(user.folder, "sel(unix): greet\n- sel(win): missing")
+    write(user, JOB)
+
+    user("up")
+
+    assert seen(user.folder) == [GREETING]
+
+
 def test_a_host_without_an_installer_is_told_how_to_name_one(user, monkeypatch):
     monkeypatch.setattr(conda, "USUAL_PLACES", ())
     monkeypatch.setenv("PATH", str(user.folder))

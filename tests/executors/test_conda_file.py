@@ -53,7 +53,7 @@ def test_an_exported_file_reaches_the_nodes_without_its_name_and_prefix(tmp_path
     ("text", "cause"),
     [
         ("", "no `dependencies`"),
-        ("numpy==2\n", "not of the form"),
+        ("- numpy==2\n", "not of the form"),
         ("dependencies:\n\t- a", "line 2 is not valid YAML"),
         ("dependencies: a", "not a list"),
         ("dependencies:\n- pip\n  - a", "line 2, the entry is not a conda package"),
@@ -70,3 +70,16 @@ def test_a_file_that_cannot_be_built_as_it_was_meant_is_refused(tmp_path, text, 
 
     with pytest.raises(requirements.UnusableRequirements, match=cause):
         requirements.read(str(tmp_path / "environment.yml"))
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "name_on_nodes"),
+    [
+        ("a.yml", "# note: old\n-i https://h/simple\ntiny==1\n", "a.yml.txt"),
+        ("a.YML", "dependencies: [upper]", "a.yml"),
+    ],
+)
+def test_the_suffix_that_nodes_get_fits_the_format(tmp_path, name, text, name_on_nodes):
+    (tmp_path / name).write_text(text)
+
+    assert requirements.read(str(tmp_path / name)).name == name_on_nodes

@@ -7,6 +7,7 @@ import json
 import os
 import re
 import shutil
+import sys
 from contextlib import suppress
 from pathlib import Path
 
@@ -54,7 +55,7 @@ def build(folder: str, name: str, flags: str) -> set[str]:
     Return the names that its own packages have in the report.  Raises BuildFailed.
     """
     wanted = json.loads(Path(name).read_bytes())
-    packages = wanted["dependencies"]
+    packages = _for_this_system(wanted["dependencies"])
     names = {f"conda:{_name_of(package)}" for package in packages}
     needs_pip = wanted["pip"] or "pip" in flags
     if needs_pip and "conda:pip" not in names:
@@ -86,6 +87,13 @@ def find_installer() -> str:
         if found := shutil.which(os.path.expanduser(program), path=path):
             return found
     raise BuildFailed(NO_CONDA)
+
+
+def _for_this_system(packages: list[str]) -> list[str]:
+    """Resolve entries such as "sel(linux): gcc", which mamba knows and conda does not."""
+    own = "osx" if sys.platform == "darwin" else "linux"
+    entries = (re.sub(rf"^sel\((unix|{own})\): ", "", package) for package in packages)
+    return [entry for entry in entries if not entry.startswith("sel(")]
 
 
 def _name_of(package: str) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import signal
 import subprocess
 import zlib
 from base64 import b64decode
@@ -68,6 +69,8 @@ def run(
             say(line.rstrip())
             if line.strip():
                 lines.append(line.strip())
+    if process.returncode == -signal.SIGKILL:  # Its last line then says nothing about the cause.
+        raise BuildFailed("the installer was killed; check that it has enough memory")
     if process.returncode:
         advice = advise("\n".join(lines))
         lines = [line for line in lines if not line.startswith(_ASIDE)]

@@ -58,11 +58,17 @@ def _install_project(folder: str, uv: str, lent: dict[str, str], flags: str) -> 
 def _install_file(folder: str, name: str, uv: str | None, lent: dict[str, str], flags: str) -> None:
     files = {path.name: path.read_bytes() for path in Path().iterdir() if path.is_file()}
     if uv and not lent and not choice.needs_pip(files, flags):  # uv would download what is lent.
-        _run(uv, "venv", "--no-project", "--python", sys.executable, folder)
-        install = [uv, "pip", "install", "--python", f"{folder}/bin/python"]
-        install += (one for one in ("--pre", "--require-hashes") if choice.has_option(files, one))
+        install = _make_with_uv(folder, uv, files)
     else:
-        install = _make_with_pip(folder, uv)
+        try:
+            install = _make_with_pip(folder, uv)
+        except BuildFailed:
+            # A file that names its own source cannot get a public package by mistake.
+            if not uv or lent or not choice.has_option(files, "--no-index|--index-url|-i"):
+                raise
+            installer.say("pip is not available, so uv installs from the sources in the file")
+            shutil.rmtree(folder, ignore_errors=True)
+            install = _make_with_uv(folder, uv, files)
         if index := choice.index_for_pip(flags):
             os.environ["PIP_INDEX_URL"] = index
     install_and_lend(folder, lent, lambda _: _run(*install, "-r", f"./{name}"))
@@ -147,6 +153,13 @@ def _keeps_this_python(uv: str, lent: dict[str, str]) -> bool:
     return done.returncode == 0
 
 
+def _make_with_uv(folder: str, uv: str, files: dict[str, bytes]) -> list[str]:
+    """Make an empty environment, and return the command that installs the files into it."""
+    _run(uv, "venv", "--no-project", "--python", sys.executable, folder)
+    options = (one for one in ("--pre", "--require-hashes") if choice.has_option(files, one))
+    return [uv, "pip", "install", "--python", f"{folder}/bin/python", *options]
+
+
 def _make_with_pip(folder: str, uv: str | None = None) -> list[str]:
     """Make an empty environment, and return the command that installs into it."""
     install = "install", "--disable-pip-version-check", "--no-input", "--no-user"
@@ -157,7 +170,8 @@ def _make_with_pip(folder: str, uv: str | None = None) -> list[str]:
     if not (pip and pip.origin):
         if not uv:
             raise BuildFailed(NO_INSTALLER.format(sys.executable))
-        _run(uv, "venv", "--seed", "--no-project", "--python", sys.executable, folder)
+        seed = uv, "venv", "--seed", "--no-project", "--python", sys.executable, folder
+        installer.run(*seed, advise=lambda _: "; this build needs pip, so install python3-venv")
         return [f"{folder}/bin/python", "-m", "pip", *install]
     _run(sys.executable, "-m", "venv", "--without-pip", folder)  # Debian without python3-venv.
     # The pip of Ubuntu 22.04 has no `--python`.  Through a link, pip sees none of its neighbours.

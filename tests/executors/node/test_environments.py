@@ -127,6 +127,24 @@ def report(environment):
     return json.loads((environment / "software.json").read_text())
 
 
+def test_a_host_that_cannot_get_pip_uses_uv_only_if_the_file_names_its_source(host):
+    (host.site / "pip").unlink()
+
+    built = host.build("--no-index\n-f private/tiny\ntiny", PIP_INDEX_URL=host.private)
+
+    assert report(built)["packages"] == {"tiny": "2.0"}
+    assert "install python3-venv" in host.failure("tiny", PIP_INDEX_URL=host.private)
+
+
+def test_an_installer_that_was_killed_is_not_blamed_on_its_last_line(host):
+    uv = host.folder / "image/bin/uv"
+    uv.unlink()
+    uv.write_text("#!/bin/sh\necho solving; kill -9 $$")
+    uv.chmod(0o755)
+
+    assert "was killed" in host.failure("tiny")
+
+
 def test_the_report_leaves_out_what_venv_adds_unless_it_is_asked_for(host):
     image = host.folder / "image"
     host.has("pip", "1")

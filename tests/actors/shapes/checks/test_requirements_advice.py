@@ -145,3 +145,9 @@ def test_init_suggests_the_best_file_that_works(capsys, options, files, chosen, 
     file.write_text(file.read_text().replace("# requirements", "requirements"))
     [group] = load_shape(file).shape.groups
     assert Path(group.boot.lifecycle.requirements).name == chosen
+
+
+def test_a_long_chain_of_files_is_accepted():
+    chain = {f"{n}.txt": f"-r {n + 1}.txt" for n in range(190)}
+
+    assert not loading({**chain, "190.txt": "tiny"}).faults
