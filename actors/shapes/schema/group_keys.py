@@ -289,8 +289,8 @@ class GroupKeys(TypedDict, total=False):
     requirements: Annotated[
         PathText,
         Key(
-            "A requirements.txt, or a pyproject.toml with a uv.lock.  Each host builds a Python "
-            "environment from it once, which comes first on the PATH.",
+            "A requirements.txt, a pyproject.toml with a uv.lock, or conda's environment.yml.  "
+            "Each host builds an environment from it once, which comes first on the PATH.",
             to="boot.lifecycle.requirements",
             is_path=True,
             hint='such as requirements = "requirements.txt"',
