@@ -125,16 +125,55 @@ def test_a_host_without_an_installer_is_told_how_to_name_one(user, monkeypatch):
     assert conda.find_installer() == f"{user.folder}/.local/bin/micromamba"
 
 
-def test_the_report_names_a_channel_but_not_its_token(tmp_path):
+@pytest.mark.parametrize(
+    ("channel", "path", "version"),
+    [
+        ("conda-forge", "conda-forge", "1=h0"),
+        ("bioconda", "mirror/bioconda", "bioconda::1=h0"),
+        ("lab/label/dev", "t/secret/lab/label/dev", "lab/label/dev::1=h0"),
+        ("conda-forge", "pkgs/main", "defaults::1=h0"),
+        ("https://channels.example/lab", "lab", "1=h0"),
+    ],
+)
+def test_the_report_names_a_channel_but_not_its_address(tmp_path, channel, path, version):
     (tmp_path / "conda-meta").mkdir()
-    for name, channel in {"a": "conda-forge", "b-c": "t/secret/lab/label/dev"}.items():
-        url = f"https://conda.example.org/{channel}/noarch/{name}-1-h0.conda"
-        (tmp_path / f"conda-meta/{name}-1-h0.json").write_text(json.dumps({"url": url}))
+    url = f"https://channels.example/{path}/noarch/b-c-1-h0.conda"
+    (tmp_path / "conda-meta/b-c-1-h0.json").write_text(json.dumps({"url": url}))
+    conda._save_channel_names(str(tmp_path), [], [f"{channel}::b-c"])
 
     software.write_report(str(tmp_path), None, set())
 
     packages = json.loads((tmp_path / "software.json").read_text())["packages"]
-    assert packages == {"conda:a": "1=h0", "conda:b-c": "lab/label/dev::1=h0"}
+    assert packages == {"conda:b-c": version}
+
+
+@pytest.mark.parametrize(
+    ("channels", "start"),
+    [
+        (["lab", "nodefaults"], "create --override-channels --channel=lab greet"),
+        (["lab"], "env create --file"),
+        (["https://channels.example/t/secret/lab", "nodefaults"], "env create --file"),
+    ],
+)
+def test_conda_gets_nodefaults_as_an_option_but_no_token(tmp_path, monkeypatch, channels, start):
+    monkeypatch.chdir(tmp_path)
+
+    arguments = conda._arguments("/bin/conda", channels, ["greet"])
+
+    assert " ".join(arguments).startswith(start)
+
+
+@pytest.mark.parametrize(
+    "output",
+    [
+        "Channels:\nUnavailableInvalidChannel: the cause\nadvice",
+        "error unsolved\n" + "\u2502 a would require\n" * 9 + "the cause",
+    ],
+    ids=["conda", "mamba"],
+)
+def test_a_failure_quotes_the_cause_from_long_output(output):
+    with pytest.raises(BuildFailed, match="the cause"):
+        conda.run("sh", "-c", 'echo "$0"; exit 1', output, error_start=conda._ERROR)
 
 
 @pytest.mark.server

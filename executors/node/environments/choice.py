@@ -25,6 +25,12 @@ _SOURCE_IN_A_FILE = (
 )
 _REFUSED_BY_UV = r"-e\S*|--(editable|config-settings|global-option|all-releases|only-final)"
 _IGNORED_BY_UV = r"--(pre|prefer-binary|require-hashes|trusted-host|use-feature)"
+_COUNTERPARTS = {
+    "PIP_INDEX_URL": ("UV_DEFAULT_INDEX", "UV_INDEX_URL"),
+    "PIP_EXTRA_INDEX_URL": ("UV_INDEX", "UV_EXTRA_INDEX_URL"),
+    "PIP_FIND_LINKS": ("UV_FIND_LINKS",),
+    "PIP_CONSTRAINT": ("UV_CONSTRAINT",),
+}
 
 
 def needs_pip(files: dict[str, bytes], flags: str) -> bool:
@@ -42,12 +48,24 @@ def has_option(files: dict[str, bytes], option: str) -> bool:
     return any(re.search(rf"(?<!\S)({option})[\s=]", text) for text in texts)
 
 
-def index_for_pip(flags: str) -> str:
-    """Return the index that is set for uv alone, if any.  Where pip must run, it gets that too."""
-    if _configured(flags) != "uv" or "PIP_INDEX_URL" in flags.split(","):
-        return ""
-    index = os.environ.get("UV_DEFAULT_INDEX") or os.environ.get("UV_INDEX_URL", "")
-    return re.sub(r"^[\w.-]+=", "", index)  # uv lets an index have a name.
+def settings_for_pip(flags: str) -> dict[str, str]:
+    """Return the variables that give uv's sources and constraints to pip, where pip must run."""
+    of_group = flags.split(",")
+    names = [*os.environ] if _configured(flags) == "uv" else of_group
+    settings = {}
+    for of_pip, of_uv in _COUNTERPARTS.items():
+        values = [value for name in of_uv if name in names for value in _values_of(name)]
+        present = os.environ.get(of_pip, "").split()
+        if of_pip in of_group or {*values} <= {*present}:
+            continue
+        settings[of_pip] = values[0] if of_pip == "PIP_INDEX_URL" else " ".join(values + present)
+    return settings
+
+
+def _values_of(variable: str) -> list[str]:
+    """Split a variable of uv, and drop the names that it may give to indexes."""
+    values = os.environ.get(variable, "").split("," if variable == "UV_FIND_LINKS" else None)
+    return [re.sub(r"^[\w.-]+=", "", value) for value in values if value]
 
 
 def _configured(flags: str) -> str | None:

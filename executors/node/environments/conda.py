@@ -11,10 +11,12 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+from cluster_reconciler.executors.node.environments.choice import settings_for_pip
 from cluster_reconciler.executors.node.environments.installer import run
 from cluster_reconciler.executors.node.environments.marker import BuildFailed
 from cluster_reconciler.executors.node.environments.pip_uv import requested
 from cluster_reconciler.executors.node.environments.sites import has_cuda_driver
+from cluster_reconciler.executors.node.environments.software import CHANNELS_FILE
 
 NO_CONDA = (
     "the machine has no micromamba, mamba or conda; install one there, "
@@ -31,7 +33,7 @@ _SETTINGS = {
     "PYTHONNOUSERSITE": "1",  # A package in ~/.local must not count as installed.
     "PIP_REQUIRE_VIRTUALENV": "0",
 }
-_ERROR = r"error |critical |\w*(Error|Exception|NotFound)\b"
+_ERROR = r"error |critical |\w*(Error|Exception|NotFound|NotAllowed|Denied|Invalid\w+)\b"
 """Matches the first line of an error of mamba or conda."""
 _UNSOLVED = r"Could not solve|Packages?NotFound|Unsatisfiable"
 _LAUNCHER = """\
@@ -62,12 +64,14 @@ def build(folder: str, name: str, flags: str) -> set[str]:
         packages = [*packages, "pip"]
     os.environ.update(_SETTINGS)
     _create(folder, wanted["channels"], packages)
+    _save_channel_names(folder, wanted["channels"], packages)
     variables = _save_variables(folder, wanted["variables"])
     launcher = _write_launcher(folder)
     if wanted["pip"]:
         # A package that is built from source needs the environment's compilers and git.
         path = os.pathsep.join([f"{folder}/bin", *os.get_exec_path()])
         os.environ.update({**variables, **os.environ}, CONDA_PREFIX=folder, PATH=path)
+        os.environ.update(settings_for_pip(flags))
         pip = f"{folder}/bin/python", "-m", "pip", "install", "--disable-pip-version-check"
         # Without `--src`, the checkout of `-e git+URL` would be removed with the current folder.
         options = "--no-input", "--no-user", "--src", f"{folder}/src"
@@ -101,9 +105,15 @@ def _name_of(package: str) -> str:
     return re.split(r"[\s=<>!~\[]", package.rpartition("::")[2])[0].lower()
 
 
-def _create(folder: str, channels: list[str], packages: list[str]) -> None:
-    """Install conda's packages.  They are given in a file, since `ps` would show a token."""
-    installer = find_installer()
+def _arguments(installer: str, channels: list[str], packages: list[str]) -> list[str]:
+    """Return the arguments with which the installer makes the environment.  Raises BuildFailed."""
+    named = [channel for channel in channels if channel != "nodefaults"]
+    excludes_others = 0 < len(named) < len(channels)
+    may_hold_token = re.search(r"[$@?]|/t/", " ".join(channels + packages))  # `ps` would show it.
+    if os.path.basename(installer) == "conda" and excludes_others and not may_hold_token:
+        # In a file, conda 26.7 takes `nodefaults` for a channel, and also uses those of the host.
+        options = (f"--channel={channel}" for channel in named)
+        return ["create", "--override-channels", *options, *packages]
     channels = [os.path.expandvars(channel) for channel in channels]
     for channel in channels:
         if unset := re.search(r"\$\{(\w+)\}", channel):
@@ -112,8 +122,15 @@ def _create(folder: str, channels: list[str], packages: list[str]) -> None:
     file.parent.mkdir()
     content = {"channels": channels, "dependencies": packages}
     file.write_text(json.dumps(content, ensure_ascii=False), "utf-8")
+    return ["env", "create", "--file", str(file)]
+
+
+def _create(folder: str, channels: list[str], packages: list[str]) -> None:
+    """Install conda's packages.  Raises BuildFailed."""
+    installer = find_installer()
+    arguments = _arguments(installer, channels, packages)
     try:
-        run(installer, "env", "create", "--prefix", folder, "--file", str(file), error_start=_ERROR)
+        run(installer, *arguments, "--prefix", folder, error_start=_ERROR)
     except BuildFailed as error:
         raise BuildFailed(f"{error}{_remedy(str(error), packages)}") from None
     finally:
@@ -147,6 +164,13 @@ def _remedy(error: str, packages: list[str]) -> str:
             remedy += ", and env.CONDA_OVERRIDE_CUDA to the CUDA version of the compute nodes"
         return remedy
     return ""
+
+
+def _save_channel_names(folder: str, channels: list[str], packages: list[str]) -> None:
+    """Save the channels that the file gives by name, for the report."""
+    given = {*channels, *(package.rpartition("::")[0] for package in packages)}
+    names = (name for name in given if re.fullmatch(r"[\w.-]+(/label/[\w.-]+)?", name))
+    Path(folder, CHANNELS_FILE).write_text("\n".join(sorted(names)), "utf-8")
 
 
 def _save_variables(folder: str, of_the_file: dict[str, str]) -> dict[str, str]:

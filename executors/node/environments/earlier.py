@@ -45,6 +45,6 @@ def _fault(
     is_of_uv = b"\nuv = " in Path(folder, "pyvenv.cfg").read_bytes()
     if is_of_uv and choice.needs_pip(files, flags):
         return "uv has built it without the settings of pip"
-    if not is_of_uv and choice.index_for_pip(flags) not in ("", os.environ.get("PIP_INDEX_URL")):
-        return "pip has built it without the index of uv"
+    if not is_of_uv and choice.settings_for_pip(flags):
+        return "pip has built it without the settings of uv"
     return ""

@@ -17,8 +17,8 @@ from cluster_reconciler.executors.node.environments.marker import BuildFailed
 from cluster_reconciler.executors.node.environments.progress import LATEST
 
 ERROR_LINES = 6
-_ASIDE = "ERROR: Ignored the following"
-"""Begins pip's long lists of yanked or unfit versions, which come before its real error."""
+_ASIDE = "ERROR: Ignored the following|\u2502.*(would require|can be installed;)$"
+"""Matches the long lists of versions that pip and mamba print before the real cause."""
 
 
 def files_in(packed: str) -> dict[str, bytes]:
@@ -73,7 +73,7 @@ def run(
         raise BuildFailed("the installer was killed; check that it has enough memory")
     if process.returncode:
         advice = advise("\n".join(lines))
-        lines = [line for line in lines if not line.startswith(_ASIDE)]
+        lines = [line for line in lines if not re.match(_ASIDE, line)]
         starts = (n for n, line in enumerate(lines) if re.match(error_start, line))
         error = lines[next(starts, -1) :][:ERROR_LINES]
         raise BuildFailed(" ".join(error) + advice or f"{words[0]} has failed without a word")

@@ -69,8 +69,7 @@ def _install_file(folder: str, name: str, uv: str | None, lent: dict[str, str], 
             installer.say("pip is not available, so uv installs from the sources in the file")
             shutil.rmtree(folder, ignore_errors=True)
             install = _make_with_uv(folder, uv, files)
-        if index := choice.index_for_pip(flags):
-            os.environ["PIP_INDEX_URL"] = index
+        os.environ.update(choice.settings_for_pip(flags))
     install_and_lend(folder, lent, lambda _: _run(*install, "-r", f"./{name}"))
 
 

@@ -14,6 +14,8 @@ from contextlib import suppress
 REPORT_FILE = "software.json"
 LENT_FILE = "~of-the-machine.pth"
 """The file among an environment's packages that names the folders from which it borrows."""
+CHANNELS_FILE = "channels.list"
+"""The file in a conda environment with the channels that the user's file gives by name."""
 
 
 def write_report(folder: str, python: str | None, requested: set[str]) -> None:
@@ -83,24 +85,27 @@ def _conda_packages(folder: str) -> tuple[dict[str, str], set[str]]:
     """Return conda's packages, and the names that they have put into `site-packages`."""
     packages: dict[str, str] = {}
     entries: set[str] = set()
+    names = _text(f"{folder}/{CHANNELS_FILE}").split()
     for entry in _entries(f"{folder}/conda-meta"):
         if package := re.fullmatch(r"(.+)-([^-]+)-([^-]+)\.json", entry):
             record = _text(f"{folder}/conda-meta/{entry}")
-            packages[f"conda:{package[1]}"] = f"{_channel(record)}{package[2]}={package[3]}"
+            packages[f"conda:{package[1]}"] = f"{_channel(record, names)}{package[2]}={package[3]}"
             entries.update(re.findall(r'site-packages/([^/"]+)', record))
     return packages, entries
 
 
-def _channel(record: str) -> str:
-    """Return "CHANNEL::" for a package from a channel at Anaconda other than conda-forge.
+def _channel(record: str, names: list[str]) -> str:
+    """Return "CHANNEL::" for a package from `defaults` or one of `names`, except conda-forge.
 
-    The address of any other channel may differ between hosts.
+    Only the end of its URL counts, since a host may use a mirror.  A channel that was given by its
+    address gets no name, because the public channel of that name may be a stranger's.
     """
-    if '"url": "https://repo.example.com/' in record:
+    url = re.search(r'"url": *"([^"]+)/[^/"]+/[^/"]+"', record)
+    if not url or url[1].endswith("/conda-forge"):
+        return ""
+    if url[1].endswith(("/pkgs/main", "/pkgs/r")):
         return "defaults::"
-    pattern = r'"url": "https://conda\.example\.org/(?:t/[^/]+/)?([^"]+)/[^/"]+/[^/"]+"'
-    found = re.search(pattern, record)
-    return f"{found[1]}::" if found and found[1] != "conda-forge" else ""
+    return next((f"{name}::" for name in names if url[1].endswith(f"/{name}")), "")
 
 
 def _import_path(folder: str) -> list[str]:

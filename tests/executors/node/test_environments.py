@@ -297,6 +297,17 @@ def test_the_torch_of_conda_is_borrowed_and_pip_gets_the_index_of_uv(host):
     assert report(built)["packages"] == {"torch": "2.8", "tiny": "2.0"}
 
 
+def test_pip_gets_the_extra_index_and_the_constraint_of_uv(host):
+    host.has("torch", "2.8")
+    host.offer("private", "tiny", "3.0")
+    limit = host.folder / "limit.txt"
+    limit.write_text("tiny<3")
+
+    built = host.build("tiny", UV_INDEX=f"lab={host.private}", UV_CONSTRAINT=str(limit))
+
+    assert report(built)["packages"]["tiny"] == "2.0"
+
+
 def test_a_lock_is_installed_from_its_own_index_whatever_settings_it_was_made_with(host):
     file = host.locked(["tiny"], f"--default-index {host.private} --resolution lowest")
     shutil.rmtree(host.folder / ".cache")
