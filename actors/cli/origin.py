@@ -124,6 +124,9 @@ def _recorded(
             found = label if label and not held.is_mislabelled else origin_of(job, start)
             patch = job.patch and f"{home}/{origins.RESULTS}/{job.patch}"
             software = read_software([str(home)], job.software) if _is_of_last_try(held) else None
+            if job.software and _is_of_last_try(held) and not software:
+                file = f"{home}/{origins.SOFTWARE}/{job.software}.json"
+                output.inform_escaped(f"the software is unknown: {file} is missing or damaged")
             return found, patch, _changed_since_checkpoint(job.made_from), software or Software()
     return label, "", [], Software()
 

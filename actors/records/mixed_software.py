@@ -5,6 +5,7 @@ from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 
 from cluster_reconciler.actors.records.software import read_software
+from cluster_reconciler.executors.origins import SOFTWARE
 from cluster_reconciler.executors.text import printable, some
 from cluster_reconciler.messages.addresses import natural_order
 from cluster_reconciler.messages.lives import Software
@@ -20,22 +21,27 @@ _Variants = list[tuple[Software, list[str]]]
 
 
 def mixed_lines(jobs: Iterable[tuple[str, JobRecord]], homes: Collection[str]) -> Iterator[str]:
-    """Yield a line for each group whose successes are known to differ in their software.
+    """Yield a line for each group whose successes were recorded with different software.
 
     `jobs` has each record with the name by which the line calls it.
     """
     groups: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
     for name, job in jobs:
-        if job.outcome == "succeeded":
+        if job.outcome == "succeeded" and job.software:
             groups[job.group][job.software].append(name)
     for group, by_digest in sorted(groups.items()):
-        found = ((read_software(homes, digest), names) for digest, names in by_digest.items())
+        found = [(read_software(homes, digest), names) for digest, names in by_digest.items()]
         variants = [(software, names) for software, names in found if software]
         if differences := [*_differences(variants)]:
             if len(differences) > NAMED_MAX:
                 differences[NAMED_MAX:] = [f"and {len(differences) - NAMED_MAX} more"]
             head = f"the results of {group} were made with different software"
             yield printable(f"{head}: {'; '.join(differences)}")
+        elif len(found) > 1 and len(variants) < len(found):
+            lost = (name for software, names in found if not software for name in names)
+            head = f"the results of {group} may have been made with different software"
+            whose = some(sorted(lost, key=natural_order), 2)
+            yield printable(f"{head}: {SOFTWARE} has no intact list for {whose}")
 
 
 def _differences(variants: _Variants) -> Iterator[str]:

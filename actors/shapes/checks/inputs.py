@@ -110,8 +110,9 @@ def judge_requirements(document: Document, checked: Checked, *, is_needed: bool)
             text = "the command installs packages into the environment, which other jobs use too"
             remedy = "list them in this file, or install them in `setup`"
             document.caution(key_path, f"{text}; {remedy}", LoggedNotice)
+        variables = {*group.boot.env, *group.short.get("env", {})}
         try:
-            lines = checks.checked_lines(file)
+            lines = checks.checked_lines(file, variables)
         except requirements.UnusableRequirements as unusable:
             cause, remedy = printable(unusable.cause), unusable.remedy
             if is_needed and not _may_be_in_use(file, checked):
@@ -122,7 +123,7 @@ def judge_requirements(document: Document, checked: Checked, *, is_needed: bool)
         folder = folder_of("copy", checked, path)[1] or folder_of("workdir", checked, path)[1]
         notices = [*checks.notices_on_lines(lines, folder and full_path(document.file, folder))]
         notices += checks.notices_on_command(f"{setup}\n{command}")
-        notices += checks.notices_on_lock(file)
+        notices += checks.notices_on_lock(file, variables)
         for text in notices:
             document.caution(key_path, printable(text), LoggedNotice)
 

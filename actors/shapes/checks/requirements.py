@@ -7,7 +7,7 @@ run may be using it.
 import os
 import re
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -24,6 +24,7 @@ _EXPORT_POETRY = (
     "and name that file"
 )
 _INSTEAD_OF = {LOCK: f"name the {PROJECT} beside it", "poetry.lock": _EXPORT_POETRY}
+_NO_SOURCES = "UV_NO_SOURCES"
 _GIT_URL = r"\bgit\+\w+://[^/\s]*(?P<path>/[^\s@#?;]+)(@(?P<revision>[^\s#?;]+))?"
 _PINNED = r"[0-9a-fA-F]{7,64}|v?\d+\.\d+\.\d+|\$\{\w+\}"
 """Matches a commit, a release's tag, or a variable, whose value chooses the environment."""
@@ -36,8 +37,8 @@ _OTHER_PYTHON = (
 )
 
 
-def checked_lines(file: str) -> list[str]:
-    """Check the file, and return its lines for pip.
+def checked_lines(file: str, variables: Container[str] = ()) -> list[str]:
+    """Check the file, and return its lines for pip.  `variables` are those of the group's `env`.
 
     Raises UnusableRequirements if nodes would fail to install it, or install the wrong packages.
     """
@@ -45,7 +46,7 @@ def checked_lines(file: str) -> list[str]:
     if path.name in _INSTEAD_OF:
         raise UnusableRequirements(f"{path.name} cannot be installed alone", _INSTEAD_OF[path.name])
     if path.name == PROJECT:
-        _check_project(path)
+        _check_project(path, variables)
     lines = requirements.lines_of(requirements.read(file))
     for line in lines:
         if re.match(r"[\w.-]+=\d|@EXPLICIT", line):
@@ -54,7 +55,7 @@ def checked_lines(file: str) -> list[str]:
     return lines
 
 
-def _check_project(path: Path) -> None:
+def _check_project(path: Path, variables: Container[str]) -> None:
     project = _text(path)
     lock = _text(path.with_name(LOCK))
     of_poetry = _table(project, "tool", "poetry", "dependencies").keys() - {"python"}
@@ -62,20 +63,25 @@ def _check_project(path: Path) -> None:
     if of_poetry and not has_packages:
         cause = "its dependencies are in [tool.poetry], which uv does not read"
         raise UnusableRequirements(cause, _EXPORT_POETRY)
-    if names := _outdated_packages(path):
+    if names := _outdated_packages(path, variables):
         cause = f"{LOCK} is outdated: it differs from {PROJECT} in {some([*names], 3)}"
-        raise UnusableRequirements(cause, "run `uv lock`")
+        remedy = "run `uv lock`"
+        if not _outdated_packages(path, [_NO_SOURCES]):
+            remedy += f', or if it was made with --no-sources, set env.{_NO_SOURCES} = "1"'
+        raise UnusableRequirements(cause, remedy)
 
 
-def _outdated_packages(project: Path) -> tuple[str, ...] | None:
+def _outdated_packages(project: Path, variables: Container[str]) -> tuple[str, ...] | None:
     from cluster_reconciler.actors.shapes.checks.uv_lock import outdated_packages  # noqa: PLC0415  # slow
 
-    return outdated_packages(_text(project), _text(project.with_name(LOCK)))
+    settings = _table(_text(project.with_name("uv.toml")))
+    no_sources = _NO_SOURCES in variables or bool(settings.get("no-sources"))
+    return outdated_packages(_text(project), _text(project.with_name(LOCK)), no_sources=no_sources)
 
 
-def notices_on_lock(file: str) -> Iterator[str]:
+def notices_on_lock(file: str, variables: Container[str]) -> Iterator[str]:
     """Yield a notice if the file is a project whose lock may be outdated without a refusal."""
-    if os.path.basename(file) == PROJECT and _outdated_packages(Path(file)) is None:
+    if os.path.basename(file) == PROJECT and _outdated_packages(Path(file), variables) is None:
         yield f"{LOCK} cannot be compared with {PROJECT}; check both with `uv lock --check`"
 
 

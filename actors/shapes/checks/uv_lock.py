@@ -25,27 +25,66 @@ _PLATFORMS = (
     {"sys_platform": "linux", "platform_system": "Linux", "platform_machine": "aarch64"},
     {"sys_platform": "darwin", "platform_system": "Darwin", "platform_machine": "arm64"},
 )
+_READ_OTHERWISE = r'version ((not )?in |\S+ "[\d.]+[a-z])'
+"""Matches a marker with a list of versions or a pre-release, for which uv has rules of its own."""
 _OWN_ENTRY = r'(?m)^source = \{ (editable|virtual) = "\." \}'
 
 
 @lru_cache(maxsize=4)
-def outdated_packages(project_text: str, lock_text: str) -> tuple[str, ...] | None:
+def outdated_packages(
+    project_text: str, lock_text: str, *, no_sources: bool = False
+) -> tuple[str, ...] | None:
     """Return the packages whose requirements have certainly changed since the lock was made.
 
-    Return None if one of the files is not understood.
+    Return None if one of the files is not understood, or if a difference may have another cause.
+    `no_sources` is that setting of uv, if it comes from outside the project's file.
     """
     head, *entries = lock_text.split("\n[[package]]")  # Parsing all would take a second.
     own_entry = next((entry for entry in entries if re.search(_OWN_ENTRY, entry)), "")
-    names: set[str] = set()
     try:
         project = tomllib.loads(project_text)
         lock = tomllib.loads(f"{head}\n[package]{own_entry}")
         settings = project.get("tool", {}).get("uv", {})
-        for lines, locked in _lists(project, lock, settings):
-            names.update(_differences(lines, locked, settings, _machines(lock)))
+        if no_sources:
+            settings["no-sources"] = True
+        names = _all_differences(project, lock, settings)
+        if names and _may_be_current(project, lock, settings):
+            return None
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
         return None  # uv accepts more than the standards do, and reports what it cannot read.
-    return tuple(sorted(names - {lock["package"].get("name")}))
+    return tuple(sorted(names))
+
+
+def _all_differences(project: _Table, lock: _Table, settings: _Table) -> set[str]:
+    own = lock["package"]
+    if "metadata" not in own and any(key.endswith("dependencies") for key in own):
+        return set()  # This form of the lock has no copies.
+    machines = _machines(lock)
+    names: set[str] = set()
+    for lines, locked in _lists(project, lock, settings):
+        names.update(_differences(lines, locked, settings, machines))
+    # uv 0.4 applies no sources to these lists.
+    for_manifest = settings if "revision" in lock else {**settings, "no-sources": True}
+    for key, copy in ("override", "overrides"), ("constraint", "constraints"):
+        lines = settings.get(f"{key}-dependencies", [])
+        locked = lock.get("manifest", {}).get(copy, [])
+        names.update(_differences(lines, locked, for_manifest, machines))
+    return names - {own.get("name")}
+
+
+def _may_be_current(project: _Table, lock: _Table, settings: _Table) -> bool:
+    """Return whether some uv may have made the lock from this project, although they differ."""
+    replaced = (canonicalize_name(one["name"]) for one in settings.get("dependency-metadata", []))
+    if lock["package"].get("name") in replaced:
+        return True
+    # A lock does not record `--no-sources`, and release 0.6.0 has installed such a one if the
+    # project is dynamic.  Other projects must set it, or a new source would go unnoticed.
+    if "dynamic" in project.get("project", {}):
+        settings = {**settings, "no-sources": True}
+    readings = [project]
+    if "revision" not in lock:  # uv before 0.4.27 ignores the groups.
+        readings.append({**project, "dependency-groups": {}})
+    return not all(_all_differences(reading, lock, settings) for reading in readings)
 
 
 def _lists(
@@ -53,12 +92,7 @@ def _lists(
 ) -> Iterator[tuple[list[str], list[_Table]]]:
     """Yield each static list of requirements in the project, with the lock's copy of it."""
     own = lock["package"]
-    if "metadata" not in own and any(key.endswith("dependencies") for key in own):
-        return  # This form of the lock has no copies.
     manifest = lock.get("manifest", {})
-    for key, copy in ("override", "overrides"), ("constraint", "constraints"):
-        yield settings.get(f"{key}-dependencies", []), manifest.get(copy, [])
-
     metadata = own.get("metadata", {})
     groups = _by_name(project.get("dependency-groups", {}))
     locked_groups = metadata.get("requires-dev") or manifest.get("dependency-groups", {})
@@ -121,6 +155,8 @@ def _differences(
         wanted = _where(str(requirement.marker or ""), machines)
         missing = {*wanted}
         keys = found.keys() & map(_key, _possible_entries(requirement, settings))
+        if keys and re.search(_READ_OTHERWISE, str(requirement.marker)):
+            wanted, missing = {*range(len(machines))}, set()
         for key in keys:
             missing -= found[key]
             unexplained[key] -= wanted

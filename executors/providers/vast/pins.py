@@ -2,6 +2,7 @@
 
 import base64
 import re
+import tomllib
 import zlib
 from collections.abc import Iterator, Mapping
 from functools import lru_cache
@@ -87,7 +88,11 @@ def _lines(packed: requirements.Packed) -> Iterator[str]:
     data = zlib.decompress(base64.b64decode(packed.data))
     files = msgspec.json.decode(data, type=dict[str, bytes])
     if lock := files.get(requirements.LOCK):
-        yield from (f"{name}=={version}" for name, version in _LOCKED.findall(lock.decode()))
+        try:
+            versions = _installed(files[requirements.PROJECT].decode(), lock.decode())
+        except (ValueError, LookupError, TypeError, AttributeError):
+            versions = _LOCKED.findall(lock.decode())
+        yield from (f"{name}=={version}" for name, version in versions)
         return
     for name, content in files.items():
         if "/" in name:  # It is a local package.
@@ -96,6 +101,29 @@ def _lines(packed: requirements.Packed) -> Iterator[str]:
             requirement, _, marker = line.partition(";")
             if not _OTHER_SYSTEM.match(marker):
                 yield unquote(requirement.strip())
+
+
+def _installed(project: str, lock: str) -> list[tuple[str, str]]:
+    """Return the names and versions in a lock, without those of unused extras and groups."""
+    without_wheels = re.sub(r"(?m)^ +\{ url = .*", "", lock)  # Parsing all would take a second.
+    packages = tomllib.loads(without_wheels)["package"]
+    [own] = (one for one in packages if "." in one["source"].values())
+    chosen = tomllib.loads(project).get("tool", {}).get("uv", {}).get("default-groups", ["dev"])
+    groups = own.get("dev-dependencies", {})
+    needs = [*own.get("dependencies", [])]
+    for group in groups if chosen == "all" else chosen:
+        needs += groups.get(re.sub(r"[-_.]+", "-", group).lower(), [])
+    reached: set[tuple[str, str, str]] = set()
+    for need in needs:
+        for package in (one for one in packages if one["name"] == need["name"]):
+            version = package.get("version", "")
+            lists = {"": package.get("dependencies"), **package.get("optional-dependencies", {})}
+            for extra in ("", *need.get("extra", ())):
+                part = need["name"], version, extra
+                if need.get("version", version) == version and part not in reached:
+                    reached.add(part)
+                    needs += lists.get(extra) or []
+    return sorted({(name, version) for name, version, _ in reached})
 
 
 def _release_of_torch(pin: re.Match[str], builds: list[str]) -> float:

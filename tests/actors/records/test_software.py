@@ -74,3 +74,13 @@ def test_a_damaged_report_does_not_cost_a_success():
     end = life_end({**new_end(1, "exit", "", 0), "software": "torn"})
 
     assert end.is_success and end.software is None
+
+
+def test_a_lost_list_does_not_hide_that_the_records_differ(tmp_path):
+    def lines(*digests):
+        job = {"id": "", "group": "w", "node": "", "outcome": "succeeded"}
+        jobs = [(f"w-{n}", JobRecord(**job, software=one)) for n, one in enumerate(digests)]
+        return [*mixed_lines(jobs, [tmp_path])]
+
+    assert lines("a", "a", "") == []
+    assert "no intact list for w-0" in lines("a", "b")[0]

@@ -89,3 +89,38 @@ def test_another_revision_or_index_outdates_the_lock(line, settings, entry):
 
     assert outdated_packages(project, lock) == ()
     assert outdated_packages(project.replace("ONE", "TWO"), lock) == ("a",)
+
+
+PLAIN = 'project.dependencies = ["a"]\n'
+SOURCE = 'tool.uv.sources.a.path = "../a"\n'
+OLD_LOCK = (
+    'requires-python = ">=3.9"\n[[package]]\nname = "lab"\nsource = { virtual = "." }\n'
+    '[package.metadata]\nrequires-dist = [{ name = "a" }]'
+)
+
+
+@pytest.mark.parametrize(
+    ("project", "head", "names"),
+    [
+        (f'{PLAIN}dependency-groups.dev = ["b"]', "", None),
+        (f'{PLAIN}dependency-groups.dev = ["b"]', "revision = 1\n", ("b",)),
+        (f'{PLAIN}{SOURCE}project.dynamic = ["version"]', "", None),
+        ('tool.uv.dependency-metadata = [{ name = "lab", requires-dist = ["a"] }]', "", None),
+        ("""project.dependencies = ["a; python_version in '3.9,3.10'"]""", "", ()),
+    ],
+)
+def test_a_difference_that_uv_may_have_made_itself_is_not_certain(project, head, names):
+    assert outdated_packages(project, head + OLD_LOCK) == names
+
+
+def test_a_lock_without_the_projects_sources_is_accepted_if_uv_is_set_to_ignore_them(tmp_path):
+    project = tmp_path / "pyproject.toml"
+    project.write_text(PLAIN + SOURCE)
+    (tmp_path / "uv.lock").write_text(OLD_LOCK)
+    with pytest.raises(ShapeFileError, match="UV_NO_SOURCES"):
+        Group("w", command="true", requirements=project)
+
+    assert Group("w", command="true", requirements=project, env={"UV_NO_SOURCES": "1"})
+
+    (tmp_path / "uv.toml").write_text("no-sources = true")
+    assert Group("w", command="true", requirements=project)

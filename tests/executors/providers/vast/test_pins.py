@@ -137,3 +137,24 @@ def test_offers_doctor_and_the_order_agree_and_the_machines_digest_stays(project
     assert "2 fit" in str(findings)
     assert [rental.offer["id"] for rental in fake.rentals.values()] == [1003]
     assert digest_of(spec) == digest_of(first_node(before.shape.groups[0]))
+
+
+@pytest.mark.parametrize(
+    ("key", "cards"),
+    [
+        ("dependencies", FOR_13),
+        ("dev-dependencies.dev", FOR_13),
+        ("dev-dependencies.docs", ALL),
+        ("optional-dependencies.gpu", ALL),
+    ],
+)
+def test_only_the_installed_part_of_a_lock_counts(project, vast, key, cards):
+    files = locked("2.13.0")
+    files["uv.lock"] += (
+        'source = {}\n[[package]]\nname = "lib"\nversion = "1"\nsource = {}\n'
+        'optional-dependencies.fast = [{ name = "torch" }]\n'
+        '[[package]]\nname = "a"\nsource = { virtual = "." }\n'
+        f'{key} = [{{ name = "lib", extra = ["fast"] }}]'
+    )
+
+    assert fitting(vast, project(files)) == cards
