@@ -82,7 +82,7 @@ class Packed(Struct, frozen=True):
     paths: tuple[str, ...]
     """The files that were read."""
     data: str
-    """The files by name, in the form that `node/environment.py` unpacks."""
+    """The files by name, in the form that `node/environments/installer.py` unpacks."""
     passwords: tuple[str, ...]
     variables: tuple[str, ...]
     """The variables that the files name, except in the login of a URL."""

@@ -176,6 +176,28 @@ def test_a_failure_quotes_the_cause_from_long_output(output):
         conda.run("sh", "-c", 'echo "$0"; exit 1', output, error_start=conda._ERROR)
 
 
+@pytest.mark.parametrize(
+    "output",
+    [
+        "Retry(total=0,) connection broken by 'x'\nCondaHTTPError: HTTP 000 CONNECTION FAILED",
+        "critical libmamba Multiple errors occurred:\n  Download error (7) Could not connect",
+    ],
+    ids=["conda", "mamba"],
+)
+def test_an_unreachable_channel_on_slurm_names_the_key_once(tmp_path, monkeypatch, output):
+    installer = tmp_path / "installer"
+    installer.write_text(f'#!/bin/sh\necho "{output}"; exit 1')
+    installer.chmod(0o755)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("CONDA_EXE", str(installer))
+    monkeypatch.setenv("SLURM_JOB_ID", "1")
+
+    with pytest.raises(BuildFailed, match="index was not reached") as failure:
+        conda._create(f"{tmp_path}/made", ["lab"], ["greet"])
+
+    assert str(failure.value).count("build_on_login") == 1
+
+
 @pytest.mark.server
 def test_each_task_on_a_reused_ssh_host_has_the_environment(user):
     with Lab(user.folder / "lab", QUICK) as lab:

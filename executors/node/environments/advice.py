@@ -12,6 +12,7 @@ _NO_CONNECTION = (
     # pip only warns, and then fails as if the index lacked the package.  Earlier tries may recover.
     r"(?im)Retry\(total=0,.*connection broken by '(?!SSLError)|^(?!.*SSL).*retrying 1 last time"
     r"|tcp connect error|dns error|operation timed out|tunnel error|could(n't| not) resolve host"
+    r"|HTTP 000 CONNECTION FAILED|^critical libmamba .*\s*Download error \((5|6|7|28|56)\)"
 )
 _LACKS_A_PYTHON = r"requires-python|No interpreter found|python-build-standalone"
 """What uv's errors say if a project's Python does not fit, is not found or cannot be downloaded."""

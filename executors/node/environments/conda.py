@@ -11,6 +11,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+from cluster_reconciler.executors.node.environments.advice import NOT_REACHED
 from cluster_reconciler.executors.node.environments.choice import settings_for_pip
 from cluster_reconciler.executors.node.environments.installer import run
 from cluster_reconciler.executors.node.environments.marker import BuildFailed
@@ -158,11 +159,8 @@ def _remedy(error: str, packages: list[str]) -> str:
     if re.search(_UNSOLVED, error):
         if any(re.fullmatch(r"[^=<>]+=[^=<>]+=\w+", package) for package in packages):
             return "; if the file is from another system, use `conda env export --from-history`"
-    elif "SLURM_JOB_ID" in os.environ and re.search(r"Download error|CONNECTION FAILED", error):
-        remedy = "; if only the login node reaches the channel, set build_on_login = true"
-        if has_cuda_driver():
-            remedy += ", and env.CONDA_OVERRIDE_CUDA to the CUDA version of the compute nodes"
-        return remedy
+    elif NOT_REACHED in error and "SLURM_JOB_ID" in os.environ and has_cuda_driver():
+        return ", and env.CONDA_OVERRIDE_CUDA to the CUDA version of the compute nodes"
     return ""
 
 
