@@ -31,7 +31,6 @@ exec {uv} "$@"
 def build(folder: str, name: str, lent: dict[str, str], flags: str) -> None:
     """Install the file `name` of the current folder into `folder`.  Raises BuildFailed."""
     os.environ["VIRTUAL_ENV"] = os.environ["UV_PROJECT_ENVIRONMENT"] = folder
-    os.environ.pop("UV_LOCKED", None)  # uv refuses it beside `--frozen`.
     python = f"{folder}/bin/python"
     uv = _find_uv()
     if name == "pyproject.toml":
@@ -46,6 +45,8 @@ def build(folder: str, name: str, lent: dict[str, str], flags: str) -> None:
 
 
 def _install_project(folder: str, uv: str, lent: dict[str, str], flags: str) -> None:
+    for variable in "UV_LOCKED", "UV_NO_SOURCES":  # uv refuses them beside `--frozen`.
+        os.environ.pop(variable, None)
     if "chosen" in flags or _keeps_this_python(uv, lent):
         _run(uv, "venv", "--no-project", "--python", sys.executable, folder)
     else:

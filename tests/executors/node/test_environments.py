@@ -136,6 +136,12 @@ def test_a_host_that_cannot_get_pip_uses_uv_only_if_the_file_names_its_source(ho
     assert "install python3-venv" in host.failure("tiny", PIP_INDEX_URL=host.private)
 
 
+def test_a_lock_is_installed_also_with_the_variables_that_have_made_or_checked_it(host):
+    built = host.build(*host.locked(["tiny"], "--no-sources"), UV_NO_SOURCES="1", UV_LOCKED="1")
+
+    assert report(built)["packages"] == {"tiny": "1.0"}
+
+
 def test_an_installer_that_was_killed_is_not_blamed_on_its_last_line(host):
     uv = host.folder / "image/bin/uv"
     uv.unlink()
