@@ -670,7 +670,10 @@ class Node:
         ProviderError when it is time to give up on the machine.
         """
         is_silent = self._may_run and self.link.fault is not None  # Else it is the first login.
-        if is_silent and self.timeout.outlasts_period and not self._is_shared:
+        needs_warning = is_silent and self.timeout.outlasts_period and not self._is_shared
+        # A login also fails if a short job has just ended, which the next listing will show.
+        warns_in = self.link.down_since + self.link.silence - monotonic()
+        if needs_warning and warns_in <= 0:
             node = self.user.node
             self._warn_of_silence(
                 f"{node} may still run on {self.link.name}, which does not answer; unless its "
@@ -680,6 +683,8 @@ class Node:
         excuse = self.excuse()
         session = self.session
         seconds = self.timeout.show_silence(excuse, may_run=self._may_run)
+        if needs_warning and warns_in > 0:
+            seconds = min(seconds, warns_in)
         is_awaited = self.timeout.outlasts_period or (excuse and self.link.settings.finishes_jobs)
         if is_awaited and self._may_run and session is not None and not session.has_joined:
             # Its command may have begun.  `join_timeout` would have it stopped and run again.
