@@ -9,6 +9,7 @@ import json
 import math
 import os
 import re
+from collections import deque
 from collections.abc import Callable
 from contextlib import closing, suppress
 from datetime import timedelta
@@ -57,6 +58,7 @@ VALID_S = 600.0
 """The seconds for which a build's outcome holds.  An index may return, or a folder be deleted."""
 ASK_MIN_S, ASK_MAX_S = 0.5, 15.0
 SILENCE_S = 120.0
+LOG_LINES_MAX = 10_000
 _HELLO = {"t": "hello", "owner": "its parent", "epoch": 1, "position": 0, "silence": None}
 _OF_INSTALLERS = r"(PIP|UV|CONDA|MAMBA)_?\w*|PATH|CLUSTER_RECONCILER_PYTHON"
 
@@ -89,6 +91,7 @@ class _Build(Struct):
     """When each waiting node has last asked."""
     told: set[str] = set()
     """The groups that have got the failure."""
+    output: deque[str] = msgspec.field(default_factory=lambda: deque(maxlen=LOG_LINES_MAX))
 
 
 def _recipe_of(spec: LogicalNodeSpec) -> _Recipe | None:
@@ -250,9 +253,19 @@ class LoginBuilds:
                 self._links.notices.waits(identity, None)
         build.expires = monotonic() + (VALID_S if lasts else AWAY_S)
         if not build.is_built:
-            build.failure = ProviderError(
-                f"{build.recipe.title} failed: {cause}", retry_after=AWAY_S, needs_user=lasts
-            )
+            # The file comes before the cause, since a long message loses its end.
+            text = f"{build.recipe.title} failed{self._save_output(build)}: {cause}"
+            build.failure = ProviderError(text, retry_after=AWAY_S, needs_user=lasts)
+
+    def _save_output(self, build: _Build) -> str:
+        """Write the output, which no node's log has, to a file.  Return a note that names it."""
+        file = self._marks / f"{build.recipe.key[:8]}.log"
+        if build.output:
+            with suppress(OSError):
+                self._marks.mkdir(0o700, parents=True, exist_ok=True)
+                file.write_text("\n".join(build.output) + "\n", "utf-8", "replace")
+                return f" (see {file})"
+        return ""
 
     async def _build(self, build: _Build) -> None:
         settings = self._links.settings
@@ -279,6 +292,7 @@ class LoginBuilds:
                     return True
                 if report["t"] == "output":
                     logger.debug("{}: {}", build.recipe.title, report["text"])
+                    build.output.extend(report["text"].split("\n"))
                 elif wait := build_wait(report, build.recipe.title):
                     self._show(build, replace(wait, kind=WaitKind.LOGIN_BUILD))
         return False

@@ -133,6 +133,8 @@ def test_a_failed_build_ends_up_without_a_job(alice):
     assert said.count("absent was not found") == 2  # As an event, and as the cause of the end.
     assert SECRET not in said and alice.cluster.jobs("all").keys() <= jobs.keys()
     assert (alice.cluster.folder / "index.log").read_text().count("GET /absent/") == 1
+    log = alice.run("cat", said.partition("(see ")[2].partition(")")[0])
+    assert "building the Python" in log and "absent was not found" in log and SECRET not in log
 
 
 @pytest.mark.parametrize("end", ["kill", pytest.param("interrupt", marks=pytest.mark.proof)])
