@@ -17,7 +17,13 @@ from cluster_reconciler.executors import requirements
 from cluster_reconciler.executors.requirements import LOCK, OWN_CODE, PROJECT, UnusableRequirements
 from cluster_reconciler.executors.text import some
 
-_USUAL_FILES = PROJECT, "environment.yml", "environment.yaml", "requirements.txt"
+_USUAL_FILES = (
+    PROJECT,
+    "environment.yml",
+    "environment.yaml",
+    "requirements.txt",
+    "binder/environment.yml",
+)
 """In order of preference: a lock pins everything, and conda's file often includes pip's."""
 _EXPORT_POETRY = (
     "run `poetry export --without-hashes -o requirements.txt`, which needs poetry-plugin-export, "

@@ -132,6 +132,7 @@ def test_an_outdated_lock_is_accepted_only_as_a_stored_run_has_it():
         ({**PROJECT, "uv.lock": LOCK}, "pyproject.toml", "requirements.txt instead"),
         ({"environment.yml": CONDA.format("a")}, "environment.yml", "uncomment"),
         ({"environment.yaml": CONDA.format("a")}, "environment.yaml", "uncomment"),
+        ({"binder/environment.yml": CONDA.format("a")}, "requirements.txt", "name binder/"),
     ],
 )
 def test_init_suggests_the_best_file_that_works(capsys, options, files, chosen, advice):
