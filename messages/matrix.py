@@ -86,12 +86,16 @@ def rows_from(given: Iterable[Mapping[str, str | float]]) -> Rows:
 
 def extended(known: Rows, rows: Rows) -> Rows:
     """Return a sweep's `known` parameter combinations, followed by the new ones in `rows`."""
+    if not known or known == rows:  # This is usual, and much quicker for a long table.
+        return tuple(known or rows)
     seen = set(map(identity_of, known))
     return (*known, *(row for row in rows if identity_of(row) not in seen))
 
 
 def indexes_in(known: Rows, rows: Rows) -> list[int]:
     """Return the indexes that `rows` have in `known`, in ascending order."""
+    if known == rows:
+        return [*range(len(known))]
     wanted = set(map(identity_of, rows))
     return [index for index, row in enumerate(known) if identity_of(row) in wanted]
 
