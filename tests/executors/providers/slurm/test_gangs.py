@@ -344,10 +344,11 @@ def test_a_slurm_gang_members_failure_during_a_reconciler_outage_is_reported_aft
     )
     project.start("up")
     until_started(slurm)
+    [job] = slurm.jobs()
     project.kill()
 
     (slurm.home / "go").touch()
-    slurm.until(lambda: "ended: " in slurm.admin("squeue", "-ho%k"))
+    slurm.until(lambda: "ended: " in slurm.admin("squeue", "-ho%k", "--states=all", f"-j{job}"))
     said = project.run("up", code=5)
 
     assert "exited with code 3" in said
