@@ -6,13 +6,12 @@ Only when the queue is empty does a task move from a full provider to one that m
 """
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
 from datetime import datetime, timedelta
 
 from msgspec.structs import replace
 
-from cluster_reconciler.decider.life import JobResult, Life
-from cluster_reconciler.decider.lives.groups import Condition, Groups, is_outdated
+from cluster_reconciler.decider.life import JobResult
+from cluster_reconciler.decider.lives.groups import Condition, Groups
 from cluster_reconciler.decider.lives.hosts import STRIKES
 from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.retry import later
@@ -25,9 +24,7 @@ from cluster_reconciler.decider.state import (
     life_of,
 )
 from cluster_reconciler.decider.steps import holds_nothing
-from cluster_reconciler.messages import LogicalNodeId, NodeGroupId, ProviderKind
-from cluster_reconciler.messages.shape import first_node
-from cluster_reconciler.messages.spec_changes import is_same_work
+from cluster_reconciler.messages import NodeGroupId, ProviderKind
 
 ANSWER_TIME = timedelta(seconds=30)
 """A provider that has given no machine for so long counts as full, whatever the reason."""
@@ -131,20 +128,3 @@ def advance(  # noqa: PLR0912
 def _holds_no_machine(node: ManagedNode) -> bool:
     """A create of unknown outcome stays: it is settled as fast there as by a cleanup."""
     return holds_nothing(node) or (node.record.lease is not None and life_of(node).is_refused)
-
-
-def kept_successes(
-    nodes: Mapping[LogicalNodeId, ManagedNode], old: ExpandedShape, new: ExpandedShape
-) -> Iterator[tuple[LogicalNodeId, Life]]:
-    """Yield the successes that still count although their provider has left the list."""
-    for name in {*old.provider_lists, *new.provider_lists} & old.lives.keys() & new.lives.keys():
-        was = {group.provider: first_node(group) for group in old.lives[name].on_each_provider()}
-        now = {group.provider: first_node(group) for group in new.lives[name].on_each_provider()}
-        if not any(is_same_work(was[at], now[at]) for at in was.keys() & now.keys()):
-            continue
-        for node_id in new.members[name]:
-            node, spec, before = nodes.get(node_id), new.nodes.get(node_id), old.nodes.get(node_id)
-            if node is None or not (spec and before) or node.record.desired.provider in now:
-                continue
-            if life_of(node).outcome is JobResult.SUCCEEDED and not is_outdated(node, before, old):
-                yield node_id, replace(life_of(node), stands_for=spec)
