@@ -3,12 +3,13 @@
 See "Money" in docs/design.md.
 """
 
+from collections.abc import Iterable, Mapping
 from datetime import datetime, timedelta
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.messages import NodeGroupId
+from cluster_reconciler.messages import LogicalNodeSpec, NodeGroupId
 
 HOUR = timedelta(hours=1)
 MICRO = 1_000_000
@@ -23,6 +24,14 @@ def micros(price: float) -> int:
 def hours_between(start: datetime, end: datetime) -> float:
     """Return the hours from `start` to `end`, or 0 if the end is not after the start."""
     return max(0.0, (end - start) / HOUR)
+
+
+def with_costs(totals: Mapping[str, float], costs: Iterable[tuple[str, float]]) -> dict[str, float]:
+    """Return each provider's total after adding `costs`, which pairs providers with dollars."""
+    added = dict(totals)
+    for provider, cost in costs:
+        added[provider] = round(added.get(provider, 0.0) + cost, 6)
+    return added
 
 
 class Quote(Struct, frozen=True, gc=False):
@@ -144,19 +153,27 @@ class Account(Struct, frozen=True, gc=False):
 
     It is computed only when the budget is about to stop the run, and is 0 otherwise.
     """
+    closed_by_provider: dict[str, float] = {}
+    """Each provider's part of `closed`.  Costs that an older release has counted are missing."""
+    rented_up_to: float = 0.0
+    """The value that the budget's `total` had when it ended the rentals and let free work go on, or
+    0 if that has not happened.  Nothing is rented again until the total is higher.
+    """
 
     def spent(self, now: datetime) -> float:
         """Return the estimated cost of the run up to `now`."""
         return self.closed + self.open + self.rate / MICRO * hours_between(self.at or now, now)
 
     def changed(
-        self, group: NodeGroupId, old: Bill | None, new: Bill | None, now: datetime
+        self, spec: LogicalNodeSpec, old: Bill | None, new: Bill | None, now: datetime
     ) -> "Account":
         """Return the cost totals after one node's bill has changed from `old` to `new`.  None
         stands for a node without a bill.
         """
+        group = spec.group_id
         share = self.groups.get(group, Share())
         closed = self.closed
+        by_provider = self.closed_by_provider
         running = self.spent(now) - closed
         rate, prices = self.rate, self.prices
         for sign, bill in (-1, old), (1, new):
@@ -168,6 +185,7 @@ class Account(Struct, frozen=True, gc=False):
                 share = Share(share.machines + sign, share.prices + price)
         if new is None and old is not None and old.is_certain:
             closed += old.cost(now)
+            by_provider = with_costs(by_provider, [(spec.provider, old.cost(now))])
         groups = {
             name: totals
             for name, totals in (self.groups | {group: share}).items()
@@ -179,6 +197,7 @@ class Account(Struct, frozen=True, gc=False):
             self,
             fetch_s=fetch_s,
             closed=closed,
+            closed_by_provider=by_provider,
             open=running,
             at=now,
             rate=rate,

@@ -75,7 +75,7 @@ class Spend(Struct, frozen=True, gc=False):
     """The number of rented machines that the cost estimate omits because their price is unknown."""
     budget: Budget | None = None
     stops_in: timedelta | None = None
-    """The time until the budget stops the run, at the current rate."""
+    """The time until the budget stops the run or ends its rentals, at the current rate."""
     is_spent: bool = False
     """Whether the budget has stopped the run."""
     keep_disks: int = 0
@@ -84,6 +84,15 @@ class Spend(Struct, frozen=True, gc=False):
     """What the machines' disks would cost per day, in US dollars, if the machines switched
     themselves off and kept them.  Disks of unknown price are omitted.
     """
+    by_provider: dict[str, float] = {}
+    """Each provider's part of `total`, by name.  Providers that have billed nothing are omitted."""
+    rentals_ended: bool = False
+    """Whether the budget has closed the paid providers of a run in which a job lists providers.
+    Free work goes on unless `is_spent` is set too.
+    """
+
+    def __hash__(self) -> int:  # The generated one would fail on the dict.
+        return hash((self.total, self.per_hour, self.machines))
 
 
 def dollars(amount: float) -> str:

@@ -95,6 +95,9 @@ class StartRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     spent: float | None = None
     budget_total: float | None = None
     is_spent: bool = False
+    spent_by_provider: dict[str, float] = {}
+    rentals_ended: bool = False
+    """Whether `budget_total` had closed the paid providers, while free work went on."""
     is_refused: bool = False
     """Whether the start got no machine and recorded no job, so that it replaces no result."""
 

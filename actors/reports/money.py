@@ -4,7 +4,7 @@ from datetime import datetime, timedelta
 
 from cluster_reconciler.actors.reports.event_kinds import EventKind, News
 from cluster_reconciler.decider import ClusterState, ManagedNode
-from cluster_reconciler.decider.account import MICRO, Account, micros
+from cluster_reconciler.decider.account import MICRO, Account, micros, with_costs
 from cluster_reconciler.decider.budget import budget_step
 from cluster_reconciler.decider.folding.failures import is_rental
 from cluster_reconciler.decider.state import assignment_of, is_live, lifecycle_of
@@ -37,6 +37,11 @@ def spend_of(state: ClusterState, shape: ClusterShape, now: datetime) -> Spend |
     owned = (node.record.lease for node in state.nodes.values() if not assignment_of(node))
     prices = (lease.metadata.stopped_price for lease in owned if lease)
     disks = [price for price in prices if price is not None]
+    open_costs = (
+        (node.record.desired.provider, node.bill.cost(now))
+        for node in state.nodes.values()
+        if node.bill
+    )
     return Spend(
         round(account.spent(now), 6),
         account.prices / MICRO,
@@ -47,6 +52,8 @@ def spend_of(state: ClusterState, shape: ClusterShape, now: datetime) -> Spend |
         is_spent=account.used_up > 0,
         keep_disks=len(disks),
         disks_per_day=round(24 * sum(disks), 6),
+        by_provider=with_costs(account.closed_by_provider, open_costs),
+        rentals_ended=account.rented_up_to > 0,
     )
 
 

@@ -108,6 +108,22 @@ def spent_in(starts: Sequence[RecordedStart]) -> float:
     return total
 
 
+def spent_by_provider_in(starts: Sequence[RecordedStart]) -> dict[str, float]:
+    """Return each provider's part of `spent_in`.  An `up` that was killed has saved no parts."""
+    for start in reversed(starts):
+        if start.record.ended_at or not start.record.is_continuation:
+            return start.record.spent_by_provider
+    return {}
+
+
+def total_used_up_in(starts: Sequence[RecordedStart]) -> float:
+    """Return the `budget.total` that has stopped the last start or its rentals, or else 0."""
+    last = starts[-1].record
+    if last.is_spent or last.rentals_ended:
+        return last.budget_total or 0.0
+    return 0.0
+
+
 def numbered(
     shape: ClusterShape,
     starts: Sequence[RecordedStart],

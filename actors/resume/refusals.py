@@ -5,7 +5,7 @@ from cluster_reconciler.actors.control.api.wording import Wording
 from cluster_reconciler.actors.control.errors import BudgetUsedUp, RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import is_command
 from cluster_reconciler.actors.resume import advice
-from cluster_reconciler.actors.resume.history import spent_in, tasks_of
+from cluster_reconciler.actors.resume.history import spent_in, tasks_of, total_used_up_in
 from cluster_reconciler.actors.resume.progress import (
     History,
     Progress,
@@ -13,6 +13,7 @@ from cluster_reconciler.actors.resume.progress import (
     results_under_old_name,
 )
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.decider.budget import outlasts_budget
 from cluster_reconciler.messages import ClusterShape
 from cluster_reconciler.messages.freshness import Running
 from cluster_reconciler.messages.start_mode import Mode
@@ -41,12 +42,15 @@ def checked_history(loaded: LoadedShape, mode: Mode, wording: Wording) -> Histor
 
 
 def check_budget(shape: ClusterShape, history: History, mode: Mode, wording: Wording) -> None:
-    """Raise BudgetUsedUp if the earlier starts have left nothing of the shape's `budget.total`."""
+    """Raise BudgetUsedUp if the earlier starts have left nothing of the shape's `budget.total`.
+
+    A shape in which a job lists providers is not refused, because it goes on with the free ones.
+    """
     total = shape.budget and shape.budget.total
-    if not (total and history.starts):
+    if not (total and history.starts) or outlasts_budget(shape):
         return
     last = history.starts[-1].record
-    used_up = (last.budget_total or 0) if last.is_spent else 0
+    used_up = total_used_up_in(history.starts)
     so_far = spent_in(history.starts)
     if total <= max(so_far, used_up):
         spent = SpendView(so_far, 0, 0, budget_total=last.budget_total)
