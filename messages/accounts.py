@@ -17,6 +17,8 @@ class JobAccount(Struct, frozen=True, kw_only=True, gc=False):
     """The outcome is "started" for as long as the job may still get a result."""
     cause: str = ""
     attempt: int = 0
+    provider: str = ""
+    """The provider of that attempt."""
     exit_code: int | None = None
     ended_at: datetime | None = None
     duration: timedelta | None = None
@@ -43,6 +45,7 @@ def account_in(job: JobRecord, home: str) -> JobAccount:
         outcome="stopped" if is_undone else job.outcome,
         cause="" if is_undone else job.cause,
         attempt=job.attempt,
+        provider=job.ran_on,
         exit_code=job.exit_code,
         ended_at=job.ended_at,
         duration=None if job.duration is None else timedelta(seconds=job.duration),

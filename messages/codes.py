@@ -55,6 +55,8 @@ class WaitKind(StrEnum):
     """The node runs, but has not yet been ready for the `min_healthy_time` that its group sets."""
     LOGIN_BUILD = auto()
     """The node's job is not submitted until the login node has built an environment."""
+    PROVIDER = auto()
+    """The task waits until one of the providers that its job lists is open and has room."""
 
 
 AT_SCHEDULER = frozenset({WaitKind.QUEUE, WaitKind.SCHEDULER})
@@ -103,3 +105,5 @@ class Step(StrEnum):
     """This line marks a point at which the provider has skipped some of the node's output."""
     NAME_COLLISION = auto()
     """Another owner has machines of a run with the same name.  `down` does not remove them."""
+    MOVED = auto()
+    """A waiting task leaves a full provider for another in its job's list.  This uses no try."""

@@ -260,6 +260,11 @@ class JobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
         return task_key(self.group, self.node, self.values)
 
     @property
+    def ran_on(self) -> str:
+        """Return the provider of the job's attempt, or "" if it had none."""
+        return (self.made_from.provider or self.provider) if self.attempt else ""
+
+    @property
     def made_from_with_software(self) -> MadeFrom:
         """Return what the job started with, and the software that it reported at its end."""
         return replace(self.made_from, software=self.software)

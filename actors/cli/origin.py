@@ -22,6 +22,7 @@ from cluster_reconciler.executors import origins
 from cluster_reconciler.messages.freshness import changes_since_checkpoint
 from cluster_reconciler.messages.lives import Software
 from cluster_reconciler.messages.matrix import row_text
+from cluster_reconciler.messages.money import dollars
 from cluster_reconciler.messages.records import MadeFrom
 from cluster_reconciler.messages.verdicts import (
     AfterStep,
@@ -62,7 +63,7 @@ def origin(options: Options, output: Output) -> int:
     code, gap = DONE, ""
     for folder in options.files:
         real = os.path.realpath(folder)
-        record, patch, changed, software = _recorded(real, records_in, output)
+        record, patch, changed, software, cost = _recorded(real, records_in, output)
         if record is None:
             why = "has no record of its origin" if os.path.isdir(folder) else "is no folder"
             output.inform_escaped(
@@ -79,6 +80,8 @@ def origin(options: Options, output: Output) -> int:
             named["python"] = software.python
             named["packages"] = software.packages if software.has_environment else None
             named["image_id"] = software.image_id or None
+            if cost is not None:
+                named["cost"] = cost
             output.data(msgspec.json.encode(named).decode())
         else:
             facts = [("folder", folder), *_facts(record), ("patch", patch)]
@@ -86,6 +89,8 @@ def origin(options: Options, output: Output) -> int:
                 facts.append(
                     ("continued", f"from a checkpoint that differs in: {', '.join(changed)}")
                 )
+            if cost is not None:
+                facts.append(("cost", f"about {dollars(cost)}, for all its rented machines"))
             facts += _software_facts(software)
             output.data(gap + "\n".join(printable(f"{k:<10} {text}") for k, text in facts if text))
             gap = "\n"
@@ -104,11 +109,12 @@ def _print_pins(folder: str, software: Software, output: Output) -> int:
 
 def _recorded(
     folder: str, records_in: Callable[[str], Records], output: Output
-) -> tuple[origins.Origin | None, str, list[str], Software]:
+) -> tuple[origins.Origin | None, str, list[str], Software, float | None]:
     """Look up an outputs folder in the records of its parent folders, which `records_in` reads.
 
     Return the folder's origin, the path of the patch with its job's uncommitted changes, what had
-    changed since a checkpoint from which the job continued, and the software as far as it is known.
+    changed since a checkpoint from which the job continued, the software as far as it is known, and
+    the cost of a job that lists providers.
 
     Warn if its files have changed.  If no record matches, the folder's label is the origin.
     """
@@ -127,8 +133,10 @@ def _recorded(
             if job.software and _is_of_last_try(held) and not software:
                 file = f"{home}/{origins.SOFTWARE}/{job.software}.json"
                 output.inform_escaped(f"the software is unknown: {file} is missing or damaged")
-            return found, patch, _changed_since_checkpoint(job.made_from), software or Software()
-    return label, "", [], Software()
+            has_list = any(g.providers for g in start.record.groups if g.name == job.group)
+            changed = _changed_since_checkpoint(job.made_from)
+            return found, patch, changed, software or Software(), job.cost if has_list else None
+    return label, "", [], Software(), None
 
 
 def _is_of_last_try(held: Holding) -> bool:

@@ -15,6 +15,7 @@ from cluster_reconciler.actors.control.api.costs import why_out_of_budget
 from cluster_reconciler.actors.control.api.jobs import (
     count_incomplete,
     jobs_of,
+    lists_providers,
     short_path,
     tally,
     why_unsuccessful,
@@ -62,6 +63,10 @@ def result_lines(
     rows = _alike(jobs) if condensed and len(jobs) > ROWS_MAX else [[node] for node in jobs]
     cells = [[*map(printable, _cells(row))] for row in rows]
     columns = [*_COLUMNS]
+    if lists_providers(status):
+        columns.insert(2, "PROVIDER")
+        for row, row_cells in zip(rows, cells, strict=True):
+            row_cells.insert(2, printable(_providers_of(row)))
     for name, values in islice(by_metric(numbers or {}).items(), NUMBERS_MAX):
         columns.insert(-1, printable(name))
         for row, row_cells in zip(rows, cells, strict=True):
@@ -153,6 +158,14 @@ def _alike(jobs: Sequence[NodeView]) -> list[list[NodeView]]:
         key = node.node if node.node in alone else (node.group, node.state)
         rows.setdefault(key, []).append(node)
     return list(rows.values())
+
+
+def _providers_of(row: Sequence[NodeView]) -> str:
+    """Name the provider of a single job, or count the jobs of a merged row by provider."""
+    if len(row) == 1:
+        return row[0].provider or "-"
+    counts = Counter(node.provider for node in row if node.provider)
+    return ", ".join(f"{count} on {name}" for name, count in counts.most_common()) or "-"
 
 
 def _cells(row: Sequence[NodeView]) -> tuple[str, ...]:

@@ -89,7 +89,8 @@ class Moment(Struct, frozen=True, dict=True):
                 queued.append(name)
             elif succeeded in conditions[name] and (life := node.life):
                 missing = life.fetch.missing if type(life.fetch) is Fetched else ()
-                successes[life.code, life.version, pins.get(name), missing].append(name)
+                provider = node.record.desired.provider
+                successes[life.code, life.version, pins.get(name), missing, provider].append(name)
         return queued, successes.values()
 
     def status(self, unlisted: Unlisted = NONE_UNLISTED) -> ClusterStatus:

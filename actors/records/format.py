@@ -64,6 +64,8 @@ class GroupRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     arguments: tuple[str, ...] = ()
     """The other files and folders that it names, as far as they existed at the start."""
     row_files: RowFiles | None = None
+    providers: tuple[str, ...] = ()
+    """The names in the job's list of providers, if it has one."""
 
 
 class StartRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -31,6 +31,7 @@ def group_record(
     return GroupRecord(
         name=group.group_id,
         provider=group.provider,
+        providers=tuple(entry.provider for entry in group.providers),
         tasks={str(node): row for node, row in shape.tasks_of(group).items()},
         rows=tuple(shape.rows.get(group.group_id, ())),
         after=tuple(group.after),

@@ -36,6 +36,7 @@ def account_of(node: ManagedNode, result: Result | None) -> JobAccount:
         outcome=outcome,
         cause=_cause_text(result),
         attempt=node.attempt,
+        provider=node.record.desired.provider,
         exit_code=life.exit_code,
         ended_at=life.end.at if life.end else None,
         duration=life.duration,

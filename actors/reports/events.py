@@ -13,7 +13,12 @@ from msgspec import Struct
 from cluster_reconciler.actors.reports.changes import ChangeWarnings
 from cluster_reconciler.actors.reports.event_kinds import EventKind as EventKind  # noqa: PLC0414
 from cluster_reconciler.actors.reports.event_kinds import News
-from cluster_reconciler.actors.reports.life_events import begins_again, life_events, removal_text
+from cluster_reconciler.actors.reports.life_events import (
+    begins_again,
+    leaves_unused,
+    life_events,
+    removal_text,
+)
 from cluster_reconciler.actors.reports.location import host_name
 from cluster_reconciler.actors.reports.money import why_blocked
 from cluster_reconciler.actors.reports.reasons import cause_of as cause_of  # noqa: PLC0414
@@ -155,8 +160,7 @@ def node_events(
     if old is None:
         return [ClusterEvent(at, _INSERTED, node_id, new.attempt, "starting")]
     if old.attempt != new.attempt:
-        text = f"restarting (restart {restarts})" if restarts else "starting"
-        return [ClusterEvent(at, EventKind.RESTARTED, node_id, new.attempt, text)]
+        return [_event(_next_attempt(old, new, restarts), new, at)]
     was, record, attempt = old.record, new.record, new.attempt
     if new.missing is not old.missing and record is was:
         text = (
@@ -189,6 +193,17 @@ def node_events(
     if record is not was:
         events += _steps(new, was, at, restarts)
     return events
+
+
+def _next_attempt(old: ManagedNode, new: ManagedNode, restarts: int) -> News:
+    if _has_moved(old, new):
+        return News(_INSERTED, f"starting on {new.record.desired.provider}")
+    return News(EventKind.RESTARTED, f"restarting (restart {restarts})" if restarts else "starting")
+
+
+def _has_moved(old: ManagedNode, new: ManagedNode) -> bool:
+    """Return whether a task that had only been waiting has got an attempt at another provider."""
+    return old.record.desired.provider != new.record.desired.provider and leaves_unused(old)
 
 
 def _unseen_machine(record: NodeRecord) -> str | None:
@@ -295,8 +310,9 @@ class NodeHistory:
             if event.kind in NOTED:
                 reason = new.retry.last_error or event.text
                 unseen = _unseen_machine(old.record) if old and event.kind is _FAILED else None
+                provider = new.record.desired.provider
                 self.failures[node_id] = FailureNote(
-                    at, new.attempt, reason, event.exit_code, event.host, unseen
+                    at, new.attempt, reason, event.exit_code, event.host, unseen, provider
                 )
                 if event.exit_code is not None:
                     self.exit_codes[node_id] = event.exit_code
@@ -308,7 +324,7 @@ class NodeHistory:
 
         A node that had only been waiting in a queue does not count as restarted.
         """
-        if old.attempt == new.attempt:
+        if old.attempt == new.attempt or _has_moved(old, new):
             return False
         failure, life = self.failures.get(old.record.logical_node_id), old.life
         has_failed = failure is not None and failure.attempt == old.attempt

@@ -29,6 +29,14 @@ def begins_again(old: ManagedNode, new: ManagedNode) -> bool:
     return now.runs and not was.runs and not now.is_setup
 
 
+def leaves_unused(node: ManagedNode) -> bool:
+    """Return whether this attempt is being withdrawn before anything has run or failed on it."""
+    life = node.life
+    if life is None or not life.leaves:
+        return False
+    return not (life.has_run or life.may_run or life.end or node.record.failed_at)
+
+
 def removal_text(node: ManagedNode) -> str:
     """Return the event text for a removed node: "stopped", or how its job had ended."""
     life = node.life

@@ -17,6 +17,8 @@ from cluster_reconciler.actors.reports import location
 from cluster_reconciler.actors.reports.changes import Changes, Stall, on_trial
 from cluster_reconciler.actors.reports.life_status import Lives
 from cluster_reconciler.actors.reports.money import spend_of, wait_for_budget
+from cluster_reconciler.actors.reports.provider_lists import EntryStatus, entries_of
+from cluster_reconciler.actors.reports.reasons import cause_of
 from cluster_reconciler.actors.reports.unlisted import NONE_UNLISTED, Unlisted
 from cluster_reconciler.actors.reports.waits import (
     NO_WAIT,
@@ -56,7 +58,7 @@ from cluster_reconciler.messages import (
     Spend,
     WaitKind,
 )
-from cluster_reconciler.messages.addresses import natural_order
+from cluster_reconciler.messages.addresses import group_of, natural_order
 from cluster_reconciler.messages.pools import is_pool
 
 
@@ -74,6 +76,7 @@ class FailureNote(Struct, frozen=True, gc=False):
     """The name of the machine on which the node failed, or None if it had no machine."""
     lease_id: str | None = None
     """The provider's id of the machine, if the node failed before that machine had an address."""
+    provider: str = ""
 
 
 class NodeUsage(Struct, frozen=True, gc=False):
@@ -99,6 +102,7 @@ class NodeStatus(Struct, frozen=True, gc=False):
     node: LogicalNodeId
     group: NodeGroupId
     provider: ProviderKind
+    """The node's provider.  It is empty while a task that lists providers is at none of them."""
     desired: bool
     attempt: NodeAttemptId | None
     """The current attempt, or None if the node has no attempt yet."""
@@ -262,6 +266,8 @@ class ClusterStatus(Struct, frozen=True, gc=False):
     """How much longer each open matrix waits for rows, if its client stays silent."""
     on_trial: dict[LogicalNodeId, datetime] = {}
     """When each service node that has just become ready will reach its `min_healthy_time`."""
+    entries: tuple[EntryStatus, ...] = ()
+    """The status of each entry of each job that lists providers, in the order of the lists."""
 
 
 _OPERATIONS = {
@@ -347,7 +353,19 @@ def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
         failure=lives.first_failure(),
         spend=spend_of(listed_state, desired.shape, now),
         on_trial=trials,
+        entries=tuple(entries_of(state, desired, lives.groups, _last_errors(notes, desired), now)),
     )
+
+
+def _last_errors(
+    notes: Mapping[LogicalNodeId, FailureNote], desired: ExpandedShape
+) -> dict[tuple[NodeGroupId, str], str]:
+    """Return the cause of the latest failure by group and provider, if any job lists providers."""
+    if not desired.provider_lists:
+        return {}
+    oldest_first = sorted(notes, key=lambda name: notes[name].at)
+    latest = {(group_of(name), notes[name].provider): notes[name] for name in oldest_first}
+    return {key: cause_of(note.reason) for key, note in latest.items()}
 
 
 def _with_trials(
@@ -448,7 +466,21 @@ def _with_lives_and_stops(
         nodes = tuple(_with_life(n, lives) if n.node in lives.groups else n for n in nodes)
     if desired.stopped:
         nodes = tuple(replace(n, stopped=True) if n.node in desired.stopped else n for n in nodes)
+    if desired.provider_lists:
+        nodes = tuple(_as_listing(n) if n.group in desired.provider_lists else n for n in nodes)
     return nodes
+
+
+def _as_listing(task: NodeStatus) -> NodeStatus:
+    """Return a task that lists providers, without what belongs to one that it is not at."""
+    is_unfinished = task.desired and task.result in {None, "skipped"}
+    if task.attempt is None or (is_unfinished and task.stage is NodeStage.DESTROYED):
+        return replace(task, provider=ProviderKind(""))
+    failure = task.last_failure
+    if failure and failure.provider != task.provider and not task.restarts:
+        # It was only refused a machine.  The entry of that provider shows the error.
+        return replace(task, last_failure=None, last_error=None, last_error_attempt=None)
+    return task
 
 
 def _with_life(node: NodeStatus, lives: Lives) -> NodeStatus:

@@ -370,7 +370,8 @@ class RunningCluster(Orders):
             status = wall.status(status)
         warnings = (*status.warnings, *self._assembly.warnings())
         nodes = described(status, self._providers) if details else status.nodes
-        used = {node.provider for node in nodes} & self._unattended.keys()
+        used = {node.provider for node in nodes} | {entry.provider for entry in status.entries}
+        used &= self._unattended.keys()
         unattended = min((self._unattended[kind] for kind in used), default=None)
         status = replace(status, nodes=nodes, warnings=warnings, unattended=unattended)
         if details:

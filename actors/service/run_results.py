@@ -61,7 +61,8 @@ def at_the_end(status: RunStatus, before: BeforeDrain | None) -> RunStatus:
     shutdown, if one was taken.
     """
     views = tuple(view if view.result else view.at_rest("stopped") for view in status.nodes)
-    status = replace(status, nodes=views, converged=False)
+    groups = tuple(group.at_rest() for group in status.groups)
+    status = replace(status, nodes=views, groups=groups, converged=False)
     if before is None:
         return status
     unfinished = (LogicalNodeId(job.node) for job in jobs_of(status) if not job.result)

@@ -440,6 +440,7 @@ class RunService:
                 budget_total=before.budget_total,
                 stops_in=None,
                 is_spent=before.is_spent,
+                rentals_ended=before.rentals_ended,
             )
         elif spend is not None and not (spend.machines or spend.unpriced):
             spend = None  # The store was lost, so this is only what the drain itself has cost.

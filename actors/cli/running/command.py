@@ -24,7 +24,12 @@ from cluster_reconciler.actors.cli.running.reporting import (
     reported,
 )
 from cluster_reconciler.actors.cli.running.uncollected import with_uncollected
-from cluster_reconciler.actors.control.api.costs import cost_line, is_priced, spent_text
+from cluster_reconciler.actors.control.api.costs import (
+    cost_line,
+    is_priced,
+    shares_text,
+    spent_text,
+)
 from cluster_reconciler.actors.control.api.jobs import is_spent, jobs_of, short_path
 from cluster_reconciler.actors.control.api.reports import (
     DownReport,
@@ -243,6 +248,8 @@ def results(options: Options, output: Output) -> int:
     else:
         output.data(as_csv(table) if options.csv else as_text(table))
     output.inform_escaped(*table.mixed_software)
+    if table.spent:
+        output.inform_escaped(f"the run has spent about {shares_text(table.spent)}")
     return DONE
 
 

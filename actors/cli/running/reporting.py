@@ -92,7 +92,7 @@ def print_report(text: str, options: Options, output: Output) -> None:
 
 def _print_results(status: RunStatus, options: Options, output: Output) -> None:
     table = [results.result_text(status)] if status.run.jobs else []
-    print_report("\n".join([*table, *tables.cost_lines(status.run)]), options, output)
+    print_report("\n".join([*table, *tables.cost_lines(status)]), options, output)
     output.inform_escaped(*results.comparison_hints(status), *tables.warm_lines(status))
 
 
@@ -147,7 +147,7 @@ def print_summary(status: RunStatus, options: Options, output: Output) -> int:
     if options.json:
         output.data(as_json(status))
     elif not options.quiet:
-        output.data("\n".join([tables.headline(status), *tables.cost_lines(status.run)]))
+        output.data("\n".join([tables.headline(status), *tables.cost_lines(status)]))
         output.inform_escaped(*stale_lines(status.nodes))
         _print_queued(status, output)
     return exit_codes.DONE

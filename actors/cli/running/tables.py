@@ -16,11 +16,13 @@ from cluster_reconciler.actors.control.api.jobs import (
     NOTHING_TO_RUN,
     ends_for_lack_of_jobs,
     jobs_of,
+    lists_providers,
     open_lines,
     short_path,
     tally,
 )
 from cluster_reconciler.actors.control.api.reports import (
+    GroupView,
     LogLine,
     NodeView,
     RunEvent,
@@ -134,11 +136,14 @@ def _money(spend: SpendView | None) -> tuple[str | None, str | None]:
     return dollars(spend.per_hour) + ("+?" if spend.unpriced else ""), dollars(spend.total) + limit
 
 
-def cost_lines(run: RunInfo) -> list[str]:
+def cost_lines(status: RunStatus) -> list[str]:
     """Return a list with one line about the run's spending, or an empty list if it has no
     prices.
     """
-    return [costs.cost_line(run.spend)] if run.spend and costs.is_priced(run.spend) else []
+    spend = status.run.spend
+    if spend is None or not costs.is_priced(spend):
+        return []
+    return [printable(costs.cost_line(spend, has_list=lists_providers(status)))]
 
 
 def warm_lines(status: RunStatus) -> list[str]:
@@ -203,7 +208,7 @@ def status_lines(status: RunStatus) -> Iterator[str]:
     """Yield the output of `status`: the run's summary, its groups and its nodes."""
     run = status.run
     yield headline(status)
-    yield from cost_lines(run)
+    yield from cost_lines(status)
     yield from warm_lines(status)
     if run.state != "running":
         retries = run.left and run.pid and _keeps_trying(run)
@@ -213,6 +218,8 @@ def status_lines(status: RunStatus) -> Iterator[str]:
         yield printable(f"first failure: {status.failure}")
     yield from (printable(text) for text in status.unfetched)
     if run.state == "ended":
+        if lists_providers(status):
+            yield from ("", _entries_table(status))
         yield from ("", *result_lines(status, condensed=False)) if jobs_of(status) else ()
         yield from _unlisted_part(status)
         return
@@ -232,18 +239,43 @@ def status_lines(status: RunStatus) -> Iterator[str]:
     yield from warning_lines(status)
     yield from _idle_lines(status.nodes)
     groups = [
-        (g.group, f"{'?' if run.running is None else g.running}/{g.count - g.stopped}", g.provider)
+        (
+            g.group,
+            f"{'?' if run.running is None else g.running}/{g.count - g.stopped}",
+            _providers(g),
+        )
         for g in status.groups
     ]
     yield from ("", table(("GROUP", "RUNNING", "PROVIDER"), groups), "")
+    if lists_providers(status):
+        yield from (_entries_table(status), "")
     going = [node for node in status.nodes if not node.result]
     if ended := tuple(node for node in status.nodes if node.result):
         yield from result_lines(replace(status, nodes=ended), condensed=False)
         if going:
             yield ""
     if going or not ended:
-        yield from nodes_lines(going, status.at)
+        yield from nodes_lines(going, status.at, with_provider=lists_providers(status))
     yield from _unlisted_part(status)
+
+
+def _providers(group: GroupView) -> str:
+    return ", ".join(entry.provider for entry in group.providers) or group.provider
+
+
+def _entries_table(status: RunStatus) -> str:
+    """Format a table with a line for each entry of each job that lists providers."""
+    tasks = Counter[tuple[str, str, str]]()
+    for node, names in all_nodes(status):
+        tasks[node.group, node.provider, node.state] += len(names)
+    entries = [(group.group, entry) for group in status.groups for entry in group.providers]
+    is_live = any(entry.state for _, entry in entries)
+    states = ("running", "succeeded") if is_live else ("succeeded", "failed")
+    rows = []
+    for group, entry in entries:
+        counts = (tasks[group, entry.provider, state] for state in states)
+        rows.append((group, entry.provider, *counts, entry.text))
+    return table(("GROUP", "PROVIDER", *map(str.upper, states), "STATE" if is_live else ""), rows)
 
 
 def _unlisted_part(status: RunStatus) -> Iterator[str]:
@@ -268,14 +300,17 @@ def unlisted_lines(status: RunStatus) -> Iterator[str]:
         yield printable(f"not listed: {counted(count, 'task')} of {group}, {state}{wait}{remark}")
 
 
-def nodes_lines(nodes: Sequence[NodeView], now: datetime) -> Iterator[str]:
+def nodes_lines(
+    nodes: Sequence[NodeView], now: datetime, *, with_provider: bool = False
+) -> Iterator[str]:
     """Yield the lines of a table of the nodes.
 
     Failing nodes are listed first, and idle nodes second.  Each has an explanation below its row.
     """
     nodes = sorted(nodes, key=lambda node: (node.error is None, not node.is_idle))
     optional = [
-        _usage_cells(n)
+        {"PROVIDER": n.provider if with_provider and n.provider else None}
+        | _usage_cells(n)
         | {"TIME LEFT": n.details.get("time_left"), "CHECKPOINT": _saved(n, now)}
         | {"RUNS ON": n.runs_on, "VALUES": row_text(n.values) or None}
         for n in nodes

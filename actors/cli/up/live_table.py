@@ -31,6 +31,7 @@ def table_lines(
     width: int,
     height: int,
     unlisted: int = 0,
+    with_provider: bool = False,
 ) -> list[tuple[str, str]]:
     """Return at most `height` pairs of a line and its style, for `nodes` in their display order.
 
@@ -41,6 +42,8 @@ def table_lines(
     rows = [node_cells(node, now) for node in shown]
     fixed = {name: [row[index] for row in rows] for index, name in enumerate(COLUMNS)}
     waits = {COLUMNS[-1]: fixed.pop(COLUMNS[-1])}
+    if with_provider:
+        fixed["PROVIDER"] = [printable(node.provider) or "-" for node in shown]
     metrics = by_metric(numbers)
     if metrics and not any(node.restarts for node in shown):
         del fixed["RESTARTS"]

@@ -19,10 +19,12 @@ from cluster_reconciler.actors.cli.up.live_numbers import LiveNumbers
 from cluster_reconciler.actors.cli.up.live_table import table_lines
 from cluster_reconciler.actors.control.api.costs import cost_line, is_priced, view_of
 from cluster_reconciler.actors.control.run_dir.summaries import JobRow
+from cluster_reconciler.actors.reports.provider_lists import entry_text
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.reports.unlisted import Unlisted
 from cluster_reconciler.actors.service.status_view import summary
 from cluster_reconciler.executors.log import logger
+from cluster_reconciler.executors.text import printable
 
 
 class _Seen(Struct, frozen=True):
@@ -105,7 +107,10 @@ class LiveView:
         lines = [(seen.summary, "bold"), *((text, "red") for text in status.warnings[:2])]
         spend = view_of(status.spend)
         if spend and is_priced(spend):
-            lines.insert(1, (cost_line(spend), ""))
+            lines.insert(1, (cost_line(spend, has_list=bool(status.entries)), ""))
+        for entry in status.entries[: self._height() // 2]:
+            text = f"{entry.group} on {entry.provider}: {entry_text(entry)}"
+            lines.append((printable(text), ""))
         height = max(4, self._height() - len(lines))
         rows = (self._rows.get(_try_of(node)) for node in seen.nodes[:height])
         numbers = {row.node: row for row in rows if row}
@@ -116,6 +121,7 @@ class LiveView:
             width=self.console.width,
             height=height,
             unlisted=seen.unlisted,
+            with_provider=bool(status.entries),
         )
         return [Text(*line) for line in lines]
 

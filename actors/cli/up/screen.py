@@ -27,7 +27,12 @@ from cluster_reconciler.actors.control.api.costs import (
     is_priced,
     why_out_of_budget,
 )
-from cluster_reconciler.actors.control.api.jobs import FetchProgress, jobs_of, why_unsuccessful
+from cluster_reconciler.actors.control.api.jobs import (
+    FetchProgress,
+    jobs_of,
+    lists_providers,
+    why_unsuccessful,
+)
 from cluster_reconciler.actors.control.api.reports import RunStatus
 from cluster_reconciler.actors.control.client.waiting import kept_lines
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
@@ -129,6 +134,7 @@ class UpScreen(RunListener):
         self._hint: Callable[[str], str] = "`{}`".format
         self._has_shown_log_hint = self._is_command  # `run` shows the output anyway.
         self._has_shown_abandon_hint = False
+        self._has_provider_list = False
         self._data = Writer(self._write_data, lost, self._note_dropped_lines)
         self._new_prose = partial(
             Writer, lambda text, _: output.inform(text, end="", fit=False), lost
@@ -283,6 +289,7 @@ class UpScreen(RunListener):
 
     def results(self, status: RunStatus) -> None:
         """Print the table of the jobs.  --quiet hides it if all have succeeded."""
+        self._has_provider_list = lists_providers(status)
         options = self._options
         if not options.json and not (options.quiet and not why_unsuccessful(status)):
             (self._prose if self._is_command else self._data).write(result_text(status))
@@ -335,7 +342,7 @@ class UpScreen(RunListener):
         for text in report.unchecked:
             self.warn(f"not checked: {joined_lines(text)}")
         if report.spend is not None and is_priced(report.spend):
-            self.inform(cost_line(report.spend))
+            self.inform(cost_line(report.spend, has_list=self._has_provider_list))
         last = [as_json(report)] if self._options.json else []
         timeout = self.timeout_s
         if not self._data.end(timeout / 5, *last):

@@ -1,6 +1,7 @@
 """Presents a run's costs, as report data and as text."""
 
 import os
+from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -31,6 +32,8 @@ def view_of(spend: Spend | None) -> SpendView | None:
         is_spent=spend.is_spent,
         keep_disks=spend.keep_disks,
         disks_per_day=spend.disks_per_day,
+        by_provider={**spend.by_provider},
+        rentals_ended=spend.rentals_ended,
     )
 
 
@@ -102,8 +105,16 @@ def is_priced(spend: SpendView) -> bool:
     return bool(spend.total or spend.machines or spend.budget_per_hour or spend.budget_total)
 
 
-def cost_line(spend: SpendView) -> str:
-    """Return a line with the hourly rate, the spend, and when the budget will stop the run."""
+def shares_text(by_provider: Mapping[str, float]) -> str:
+    """Describe the spend of each provider, such as `$1.20 on spot, $0.30 on demand`."""
+    return ", ".join(f"{dollars(spent)} on {name}" for name, spent in by_provider.items())
+
+
+def cost_line(spend: SpendView, *, has_list: bool = False) -> str:
+    """Return a line with the hourly rate, the spend, and when the budget will stop the run.
+
+    `has_list` says that a job lists providers, so that the run may outlast its budget.
+    """
     parts = []
     if spend.machines:
         most = spend.budget_per_hour
@@ -113,9 +124,13 @@ def cost_line(spend: SpendView) -> str:
     if spend.unpriced:
         parts.append(f"{counted(spend.unpriced, 'machine')} of unknown price")
     if spend.total or not spend.unpriced:
-        parts.append(spent_text(spend))
-    if spend.stops_in is not None:
-        parts.append(f"the budget stops the run in {about(spend.stops_in)}")
+        shares = f" ({shares_text(spend.by_provider)})" if has_list and spend.by_provider else ""
+        parts.append(spent_text(spend) + shares)
+    if spend.rentals_ended and not spend.is_spent:
+        parts.append("the budget has ended the rentals")
+    elif spend.stops_in is not None:
+        effect = "ends the rentals" if has_list else "stops the run"
+        parts.append(f"the budget {effect} in {about(spend.stops_in)}")
     if spend.keep_disks:
         parts.append(disks_text(spend.keep_disks, spend.disks_per_day))
     return "cost: " + "; ".join(parts)

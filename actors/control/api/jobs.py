@@ -40,6 +40,11 @@ def jobs_of(status: RunStatus) -> list[NodeView]:
     return [node for node in status.nodes if node.is_job]
 
 
+def lists_providers(status: RunStatus) -> bool:
+    """Return whether some job lists providers, so that tables must show where each task is."""
+    return any(group.providers for group in status.groups)
+
+
 def warm_machines(status: RunStatus) -> list[NodeView]:
     """Return the nodes that hold idle machines for reuse after all of the run's jobs have ended."""
     is_kept = status.is_warm and status.finished and status.run.state == "running"

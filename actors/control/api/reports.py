@@ -54,6 +54,10 @@ class SpendView(Struct, frozen=True):
     """The US dollars per day for the disks that rented machines keep after powering off.  Disks of
     unknown price are not included.
     """
+    by_provider: dict[str, float] = {}
+    """Each provider's part of `total`, as far as it is known."""
+    rentals_ended: bool = False
+    """Whether the budget has ended the rentals.  Unless `is_spent`, free providers go on."""
 
 
 class Quote(Struct, frozen=True, tag_field="type", tag="quote"):
@@ -131,6 +135,21 @@ class RunInfo(Struct, frozen=True):
     """The number of succeeded jobs that lack outputs."""
 
 
+class EntryView(Struct, frozen=True):
+    """One entry of a job's list of providers.  Without a reconciler, only `provider` is set."""
+
+    provider: str
+    state: str | None = None
+    """Whether it gets the next task, or else why not: a value of `Availability`."""
+    text: str = ""
+    """The state for people, with its cause and the way out."""
+    opens_in: float | None = None
+    """The seconds until a closed or resting entry opens, if tasks go on waiting."""
+    waits_for: str | None = None
+    """What a task that has asked it for a machine waits for, in the provider's own words."""
+    last_error: str | None = None
+
+
 class GroupView(Struct, frozen=True):
     """The node counts and main settings of one group."""
 
@@ -161,6 +180,12 @@ class GroupView(Struct, frozen=True):
     """Until when the group's open matrix waits for rows, or None if it expects none."""
     row_files: tuple[str, ...] = ()
     """The variables of the `matrix` whose values name files."""
+    providers: tuple[EntryView, ...] = ()
+    """The entries of the job's list of providers, if it has one.  `provider` is then the first."""
+
+    def at_rest(self) -> "GroupView":
+        """Return a copy without the states of its entries, which only hold while the run is up."""
+        return replace(self, providers=tuple(EntryView(entry.provider) for entry in self.providers))
 
     @property
     def has_numbers(self) -> bool:
@@ -197,6 +222,7 @@ class NodeView(Struct, frozen=True, gc=False):
     node: str
     group: str
     provider: str
+    """The node's provider.  It is empty while a task that lists providers is at none of them."""
     state: str
     attempt: int | None = None
     restarts: int = 0

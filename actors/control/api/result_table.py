@@ -56,6 +56,12 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
     """
     mixed_software: tuple[str, ...] = ()
     """A line for each group whose successful rows were made with different software."""
+    provider: str | None = None
+    """The name of the column with each job's provider.  It follows `state`, and exists only if a
+    job lists providers.
+    """
+    spent: dict[str, float] = {}
+    """The US dollars that the run has spent at each provider, if a job lists providers."""
 
     @property
     def _leading(self) -> tuple[str, ...]:
@@ -131,7 +137,8 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
         )
         numbers = tuple(name for name in columns if name in self.numbers)
         rows = tuple({name: row[name] for name in columns} for row in self.rows)
-        return replace(self, columns=columns, numbers=numbers, rows=rows)
+        provider = self.provider if self.provider in columns else None
+        return replace(self, columns=columns, numbers=numbers, rows=rows, provider=provider)
 
     def without_nan(self) -> "ResultTable":
         """Return the table with NaN and infinities as strings, because JSON has no such numbers."""

@@ -53,8 +53,12 @@ def experiments_table(
     project = project_of(directory) or directory
     faults = take_in(str(project))
     with_series = bool(extremes_among(wanted))
-    rows, warnings, mixed = _rows(project_records(directory), names, with_series)
-    table = table_of(project.name, rows, EXPERIMENT, [*faults, *warnings], wanted)
+    records = project_records(directory)
+    rows, warnings, mixed = _rows(records, names, with_series)
+    has_list = any(group.providers for start in records.starts for group in start.record.groups)
+    table = table_of(
+        project.name, rows, EXPERIMENT, [*faults, *warnings], wanted, with_provider=has_list
+    )
     return replace(table, mixed_software=mixed)
 
 
@@ -97,6 +101,7 @@ def _rows(
                         is_stale=isinstance(verdict, Stale),
                         leading=(label, date, commit or None),
                         series=series_of(job.extremes) if with_series else {},
+                        provider=job.ran_on,
                     )
                 )
                 if patterns := scalars.get(job.group):

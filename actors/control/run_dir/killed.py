@@ -46,6 +46,8 @@ def as_stored(views: tuple[NodeView, ...], store: Path) -> tuple[NodeView, ...]:
             machine = None if name in resting else view.machine
             view = with_account(view, accounts[name])
             return replace(view, machine=machine, **versions.fields(node))
+        if view.group in desired.provider_lists:
+            view = replace(view, provider="" if name in resting else node.record.desired.provider)
         # It may have been restarted or changed since the last status.
         return view if view.result in {None, "skipped"} else _unknown(view)
 

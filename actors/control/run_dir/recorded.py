@@ -12,6 +12,7 @@ from zlib import crc32
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import (
+    EntryView,
     GroupView,
     NodeView,
     RunInfo,
@@ -101,7 +102,15 @@ class RecordedSource:
         """Return the run's summary."""
         run, spend = self.start.record, None
         if run.spent is not None:
-            spend = SpendView(run.spent, 0, 0, budget_total=run.budget_total, is_spent=run.is_spent)
+            spend = SpendView(
+                run.spent,
+                0,
+                0,
+                budget_total=run.budget_total,
+                is_spent=run.is_spent,
+                by_provider={**run.spent_by_provider},
+                rentals_ended=run.rentals_ended,
+            )
         return RunInfo(
             run.run,
             id_of(self),
@@ -126,11 +135,10 @@ class RecordedSource:
         accounts = self.records.accounts_of(self.start)
         nodes = []
         for group in sorted(run.groups, key=lambda group: group.name):
+            provider = "" if group.providers else group.provider
             for node in sorted(group.tasks, key=lambda node: (len(node), node)):
                 values = group.tasks[node]
-                view = NodeView(
-                    node, group.name, group.provider, "stopped", is_job=True, values=values
-                )
+                view = NodeView(node, group.name, provider, "stopped", is_job=True, values=values)
                 task = task_key(group.name, node, values)
                 if job := latest.get(task):
                     view = _with_start_of(view, job)
@@ -150,7 +158,7 @@ def _with_start_of(view: NodeView, job: JobRecord) -> NodeView:
     """Return the status of a task whose recorded job has started, and may have ended since."""
     return replace(
         view,
-        provider=job.provider or view.provider,
+        provider=job.ran_on or view.provider,
         state="unknown",
         attempt=job.attempt,
         started_at=job.began_at,
@@ -173,6 +181,7 @@ def _group_view(group: GroupRecord, project: str) -> GroupView:
         summary=group.summary or None,
         scalars=group.scalars,
         row_files=group.row_files.variables if group.row_files else (),
+        providers=tuple(map(EntryView, group.providers)),
     )
 
 

@@ -41,6 +41,8 @@ def with_account(view: NodeView, account: JobAccount | None) -> NodeView:
     is_missed = account.outcome == "stopped" and view.state == "failed"
     if account.outcome == "started" or is_missed:
         return view
+    if account.provider and (view.attempt != account.attempt or not view.provider):
+        view = replace(view, provider=account.provider)
     known_cost = view.cost if view.attempt == account.attempt else None
     return replace(
         view,

@@ -175,7 +175,7 @@ class StoredSource:
             last.generation,
             finished=last.finished and has_all_results,
             failure=last.failure,
-            groups=tuple(replace(group, running=0) for group in last.groups),
+            groups=tuple(replace(group.at_rest(), running=0) for group in last.groups),
             nodes=nodes,
             differences=last.differences,
             results_wait=last.results_wait,

@@ -16,7 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.job_series import JobSeries
-from cluster_reconciler.actors.control.api.jobs import jobs_of
+from cluster_reconciler.actors.control.api.jobs import jobs_of, lists_providers
 from cluster_reconciler.actors.control.api.reports import GroupView, NodeView, RunStatus
 from cluster_reconciler.actors.control.api.result_table import (
     NUMBERS_MAX,
@@ -69,6 +69,7 @@ class JobRow(Struct, frozen=True, gc=False):
     """The cells in front of `node`."""
     series: dict[str, Series] = {}
     age: float | None = None
+    provider: str = ""
 
 
 def table_of(
@@ -77,6 +78,8 @@ def table_of(
     leading: Sequence[str] = (),
     warnings: Iterable[str] = (),
     wanted: Sequence[str] = (),
+    *,
+    with_provider: bool = False,
 ) -> ResultTable:
     """Build the `results` table, with a row per job and a column per setting or metric.
 
@@ -97,8 +100,12 @@ def table_of(
     left_out = {name for name in surplus if not any(_fits(name, glob) for glob in wanted)}
     shown = (name for name in given if name not in left_out)
     numbers = _columns(shown, "summary", {*fixed, *settings.values()})
-    columns = (*leading, "node", *settings.values(), "state", "duration", "cost")
-    columns += (*numbers.values(),)
+    columns = (*leading, "node", *settings.values(), "state")
+    provider = None
+    if with_provider:  # The user's own column of that name keeps it, with or without a list.
+        provider = _columns(["provider"], "node", {*columns, *numbers.values()})["provider"]
+        columns += (provider,)
+    columns += ("duration", "cost", *numbers.values())
     has_ages = any(job.age is not None for job in jobs)
     age = _columns(["age"], "numbers", columns)["age"] if has_ages else None
     columns += (age, "note") if age else ("note",)
@@ -108,7 +115,9 @@ def table_of(
         notes = (TOO_MANY, *job.notes) if is_cut else job.notes
         cells = (
             *(*job.leading, job.node, *map(job.values.get, settings)),
-            *(job.state, job.duration, job.cost, *map(job.numbers.get, numbers)),
+            job.state,
+            *(job.provider or None,) * with_provider,
+            *(job.duration, job.cost, *map(job.numbers.get, numbers)),
             *(job.age,) * has_ages,
             _joined(notes) if any(notes) else None,
         )
@@ -117,7 +126,7 @@ def table_of(
     rows = tuple(map(row, jobs))
     stale = (job_name(cells) for cells, job in zip(rows, jobs, strict=True) if job.is_stale)
     kinds = (*settings.values(),), (*numbers.values(),)
-    return ResultTable(run, columns, *kinds, rows, (*warnings,), (*stale,), age)
+    return ResultTable(run, columns, *kinds, rows, (*warnings,), (*stale,), age, provider=provider)
 
 
 def _fits(name: str, pattern: str) -> bool:
@@ -167,7 +176,15 @@ class Summaries:
         remarks = stale_lines((job for job in jobs if job.remarks), with_remarks=True)
         rows, warnings = self.rows(judged, jobs, files), (*judged.warnings, *remarks)
         warnings += unchecked_calls(job.values for job in jobs if job.result == "succeeded")
-        table = table_of(judged.status.run.name, rows, warnings=warnings, wanted=wanted)
+        table = table_of(
+            judged.status.run.name,
+            rows,
+            warnings=warnings,
+            wanted=wanted,
+            with_provider=lists_providers(judged.status),
+        )
+        if table.provider and (spend := judged.status.run.spend):
+            table = replace(table, spent=spend.by_provider)
         return replace(table, mixed_software=recorded.mixed_software_in(files, jobs))
 
     def series(
@@ -231,7 +248,14 @@ class Summaries:
             duration = durations.get(job.node) or job.duration
             facts = job.node, job.values, job.state, duration, job.cost, summary.numbers
             notes += () if early_failure else notes_of(job)
-            return JobRow(*facts, (*notes,), bool(job.stale), series=summary.series, age=age)
+            return JobRow(
+                *facts,
+                (*notes,),
+                bool(job.stale),
+                series=summary.series,
+                age=age,
+                provider=job.provider,
+            )
 
         return [*map(row, jobs)]
 

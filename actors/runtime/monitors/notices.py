@@ -11,6 +11,7 @@ from datetime import datetime, timedelta
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind, queued_text
+from cluster_reconciler.actors.reports.provider_lists import EntryStatus
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.system.clock import Clock
 from cluster_reconciler.actors.system.text import one_line
@@ -124,7 +125,12 @@ class ProviderNotices:
                 starts_alone=wait.starts_alone,
             )
 
-        return replace(status, nodes=tuple(map(shown, status.nodes)))
+        def explained(entry: EntryStatus) -> EntryStatus:
+            key = next(((task, attempts.get(task)) for task in entry.waiting), None)
+            return replace(entry, waits_for=waits[key][0].what) if key in waits else entry
+
+        entries = tuple(map(explained, status.entries))
+        return replace(status, nodes=tuple(map(shown, status.nodes)), entries=entries)
 
 
 def _is_queued(wait: Wait) -> bool:

@@ -19,7 +19,7 @@ from cluster_reconciler.messages.conflicts import lifecycle_of
 from cluster_reconciler.messages.pools import served_by
 from cluster_reconciler.messages.shape import first_node
 
-_FOR_ROOM = FOR_CAPACITY | {WaitKind.AFTER, WaitKind.PARALLEL, WaitKind.BUDGET}
+_FOR_ROOM = FOR_CAPACITY | {WaitKind.AFTER, WaitKind.PARALLEL, WaitKind.BUDGET, WaitKind.PROVIDER}
 
 
 def terms_of(group: RunNodeGroupSpec, provider: Provider, entry: ProviderEntry | None) -> Terms:

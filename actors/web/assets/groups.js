@@ -2,12 +2,14 @@
 
 import { actionButton, restart, scale } from "./actions.js";
 import { h } from "./dom.js";
-import { counted, dollars, sum, valuesOf } from "./format.js";
+import { counted, dollars, number, sum, valuesOf } from "./format.js";
 import { waitsAsPlanned } from "./health.js";
 import { nodeMap } from "./map.js";
-import { legend } from "./widgets.js";
+import { plain } from "./terminal.js";
+import { badge, legend, prose } from "./widgets.js";
 
 const MAP_FROM = 25;
+const SET_ASIDE = { failing: "bad", budget_spent: "off" };
 
 export function groups(status) {
   const hasMaps = status.nodes.length >= MAP_FROM;
@@ -21,6 +23,8 @@ export function groups(status) {
         status.run.state === "running" && group.provider && h("span.buttons",
           group.count > 0 && actionButton("Restart", restart(group.group), `Restart ${group.group}`),
           !group.nodes.some(valuesOf) && actionButton("Scale", scale(group), `Scale ${group.group}`)),
+        group.providers?.length > 0 && h("ul.entries", { "aria-label": `Providers of ${group.group}` },
+          group.providers.map((entry) => entryLine(entry, group, status))),
         hasMaps && group.nodes.length > 0 && nodeMap(group.nodes, status.nodes.length))));
 }
 
@@ -29,7 +33,19 @@ function about(group) {
   if (!group.provider) return "being removed";
   const size = counted(group.count, group.is_job && !group.together ? "job" : "node");
   const differs = group.count === group.count_in_file ? "" : ` (${group.count_in_file} in the file)`;
-  return `${group.together ? "gang of " : ""}${size}${differs} · ${group.provider}`;
+  const where = group.providers?.length ? counted(group.providers.length, "provider") : group.provider;
+  return `${group.together ? "gang of " : ""}${size}${differs} · ${where}`;
+}
+
+/** One entry of a job's list of providers.  Its state is known only while a reconciler answers. */
+function entryLine(entry, { nodes }, { isLive }) {
+  const count = (state) => nodes.filter((node) => node.provider === entry.provider && node.state === state).length;
+  const tasks = ["running", "succeeded", "failed"].filter(count).map((state) => `${number(count(state))} ${state}`);
+  const tone = isLive && entry.state ? (SET_ASIDE[entry.state] ?? (count("running") ? "ok" : "wait")) : "off";
+  return h("li", { key: entry.provider },
+    badge(tone, entry.provider),
+    h("span", tasks.join(", ")),
+    h("span.note", isLive && prose(plain(entry.text))));
 }
 
 function waitOf({ nodes }) {

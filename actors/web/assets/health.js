@@ -42,7 +42,8 @@ export function judged(status) {
     ...status.groups.find((group) => group.group === name),
     nodes: members.get(name),
   }));
-  return { ...status, isLive, groups, urgent, tones: tally(urgent), problems: problemsOf(urgent) };
+  const listsProviders = groups.some((group) => group.providers?.length);
+  return { ...status, isLive, listsProviders, groups, urgent, tones: tally(urgent), problems: problemsOf(urgent) };
 }
 
 /** Without a reconciler, what was last seen says nothing about now. */
@@ -86,9 +87,9 @@ export const staleOf = (node) => node.stale?.join("; ");
 export const oldCodeOf = (node) =>
   !node.stale && node.has_old_code && (node.result ? "It ran with code from before your latest edit." : "It has code from before your latest edit. A restart gives it the new code.");
 
-/** A wait that the shape asks for, with `after` or `parallel`, is no cause for concern. */
+/** A wait that the shape asks for, with `after`, `parallel` or a list of providers, is no cause for concern. */
 export const waitsAsPlanned = (node) =>
-  node.tone === "wait" && !node.error && ["after", "parallel"].includes(node.wait_kind);
+  node.tone === "wait" && !node.error && ["after", "parallel", "provider"].includes(node.wait_kind);
 
 /** Causes that differ only in names and numbers are one cause, unless the exit codes differ. */
 function causeOf(node) {

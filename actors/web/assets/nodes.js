@@ -20,7 +20,7 @@ export function filtered(status, view) {
   const shared = cause && status.nodes.find((node) => node.node === cause)?.cause;
   const nodes = status.urgent.filter((node) =>
     (!show || node.tone === show) && (!shared || node.cause === shared) &&
-    words.every((word) => `${node.node} ${valuesOf(node)} ${node.state} ${node.host ?? ""} ${node.why} ${tagOf(node)}`.toLowerCase().includes(word)),
+    words.every((word) => `${node.node} ${valuesOf(node)} ${node.state} ${node.host ?? ""} ${status.listsProviders ? node.provider : ""} ${node.why} ${tagOf(node)}`.toLowerCase().includes(word)),
   ).slice(0, MOST_ROWS);
   const tones = Object.keys(TONES).filter((tone) => status.tones.has(tone) || tone === show);
   return [
@@ -43,6 +43,7 @@ export function nodeTable(status, nodes) {
   return rows("Nodes", nodes, [
     NAME,
     STATE,
+    status.listsProviders && optional("provider", "Provider", (node) => node.provider || null, String),
     optional("values", "Values", (node) => valuesOf(node) || null, (text) => h("span", { title: text }, text)),
     { name: "why", title: "Detail", cell: (node) => [detail(status, node), tagOf(node) && h("span.tag", { title: staleOf(node) || oldCodeOf(node) }, tagOf(node))] },
     optional("host", "Host", (node) => (node.host === LOOPBACK ? null : node.host), String),

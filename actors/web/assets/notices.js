@@ -19,6 +19,8 @@ export function notices(status) {
     status.is_warm && status.finished && run.state === "running" && run.spare > 0 && warmth(status),
     run.spend?.is_spent &&
       notice("bad", "The budget has stopped the run.", "To go on, raise `budget.total` and start it again."),
+    run.spend?.rentals_ended && !run.spend.is_spent && run.state === "running" && !status.finished &&
+      notice("warn", "The budget has ended the rentals.", "The free providers go on. To rent again, raise `budget.total` and `apply`."),
     run.left > 0 && notice("bad", `${counted(run.left, "machine")} could not be removed.`,
       run.pid ? "The reconciler keeps trying." : "Run `cluster-reconciler gc` to find what is left."),
     status.refusal && notice("bad", "The run gets no machines.", sentence(status.refusal)),

@@ -91,7 +91,7 @@ function comparison(status, feed, series, showsCurves) {
   const isUsed = (name) => (name === "note" ? table.rows.some(noteOf) : table.sizes.get(name).width);
   const isPlotted = (name) => showsCurves && seriesOf(name) === series.data.number;
   const numbers = table.numbers.toSorted((a, b) => isPlotted(b) - isPlotted(a));
-  const shown = ["node", ...table.settings, "state", ...["duration", "cost", "note"].filter(isUsed), ...(table.age ? [table.age] : []), ...numbers];
+  const shown = ["node", ...table.settings, "state", ...(table.provider ? [table.provider] : []), ...["duration", "cost", "note"].filter(isUsed), ...(table.age ? [table.age] : []), ...numbers];
   const hint = status.groups.some((group) => group.summary || Object.keys(group.scalars ?? {}).length)
     ? "No job has reported a number yet."
     : "To compare numbers here, name the lines that the jobs print in `scalars`, or a file that they write in `summary`.";
@@ -132,12 +132,13 @@ const widthOf = (table, name) => Math.min(WIDTH_MAX, Math.max(table.sizes.get(na
 function column(table, name, nodes, noteOf) {
   const direction = table.order.sort === name && (table.order.descending ? "descending" : "ascending");
   const onclick = () => go({ sort: name, descending: direction === "ascending" && "true" }, { replace: true });
-  const title = h("button.sorts", { onclick, title: `Sort by ${titleOf(name)}` }, name === table.age ? "Reported" : titleOf(name));
+  const title = h("button.sorts", { onclick, title: `Sort by ${titleOf(name)}` }, name === table.age ? "Reported" : name === table.provider ? "Provider" : titleOf(name));
   const common = { key: name, title, sort: direction, style: { width: `${widthOf(table, name)}ch` } };
   const text = (value, props) => h("span", { title: plain(String(value ?? "")), ...props }, textOf(name, value));
   if (name === "node") return { ...NAME, ...common, style: null };
   if (name === "state") return { ...common, name, style: null, cell: (row) => badge(nodes.get(row.node)?.tone ?? TONES[row.state] ?? "unknown", row.state) };
   if (name === "note") return { ...common, name, cell: (row) => text(noteOf(row), { class: !hasNumbers(table, row) && "long" }) };
+  if (name === table.provider) return { ...common, name: "provider", cell: (row) => text(row[name]) };
   if (name === table.age) return { ...common, name: "amount faint", cell: (row) => row[name] != null && `${span(row[name])} ago` };
   if (table.settings.includes(name)) {
     const before = table.settings.slice(0, table.settings.indexOf(name));

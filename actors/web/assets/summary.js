@@ -78,7 +78,7 @@ function pace({ at }, jobs, done) {
   return note(`median ${span(median)} a job`, canTell && `about ${span((median * open.length) / running.length)} left`);
 }
 
-function spend({ run }) {
+function spend({ run, listsProviders }) {
   const cost = run.spend;
   if (!cost) return null;
   const limit = cost.budget_total;
@@ -88,6 +88,7 @@ function spend({ run }) {
     limit != null && meter(share, cost.is_spent ? "bad" : share >= 0.8 ? "warn" : ""),
     note(
       cost.machines ? `${dollars(cost.per_hour)}/h${most}` : !cost.unpriced && "no machine is rented",
+      ...Object.entries(listsProviders ? cost.by_provider : {}).map(([name, spent]) => `${dollars(spent)} on ${name}`),
       cost.unpriced && `${counted(cost.unpriced, "machine")} of unknown price`,
       cost.stops_in != null && `budget lasts ${span(cost.stops_in)}`));
 }

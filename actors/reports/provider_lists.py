@@ -1,0 +1,139 @@
+"""Describes the entries of a job's list of providers, and the wait of its queued tasks."""
+
+from collections.abc import Iterator, Mapping
+from datetime import datetime, timedelta
+from math import ceil
+from typing import assert_never
+
+from msgspec import Struct
+
+from cluster_reconciler.actors.reports.waits import Wait
+from cluster_reconciler.decider import ClusterState, ExpandedShape
+from cluster_reconciler.decider.lives.backlog import lacks_machine
+from cluster_reconciler.decider.lives.groups import Groups
+from cluster_reconciler.decider.state import Availability, Backlog, EntryState
+from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.messages import (
+    LogicalNodeId,
+    NodeGroupId,
+    ProviderKind,
+    RunNodeGroupSpec,
+    WaitKind,
+)
+from cluster_reconciler.messages.addresses import natural_order
+from cluster_reconciler.messages.group import ListedProvider
+
+_SET_ASIDE = frozenset({Availability.FAILING, Availability.BUDGET_SPENT})
+
+
+class EntryStatus(Struct, frozen=True, gc=False):
+    """The status of one entry in a job's list of providers."""
+
+    group: NodeGroupId
+    provider: ProviderKind
+    parallel: int | None
+    wait: timedelta
+    state: Availability
+    opens_in: timedelta | None
+    """The time until a closed or resting entry opens, if tasks go on waiting."""
+    machines: int
+    """The number of the job's tasks that have a machine here."""
+    waiting: tuple[LogicalNodeId, ...]
+    """The tasks that have asked this provider for a machine, and have none yet."""
+    last_error: str | None
+    """The latest error of a task here, which may be over."""
+    waits_for: str | None = None
+    """What the first of the `waiting` tasks waits for, in the provider's own words."""
+
+
+def entries_of(
+    state: ClusterState,
+    desired: ExpandedShape,
+    groups: Groups,
+    errors: Mapping[tuple[NodeGroupId, str], str],
+    now: datetime,
+) -> Iterator[EntryStatus]:
+    """Yield the status of every entry.  `errors` has the latest error by group and provider."""
+    for name, entries in desired.provider_lists.items():
+        held = [state.nodes[task] for task in sorted(groups.slotted[name], key=natural_order)]
+        for entry in entries.values():
+            here = [node for node in held if node.record.desired.provider == entry.provider]
+            waiting = tuple(node.record.logical_node_id for node in here if lacks_machine(node))
+            decided = _state_of(entry, name, state)
+            yield EntryStatus(
+                group=name,
+                provider=entry.provider,
+                parallel=entry.parallel,
+                wait=entry.wait,
+                state=decided.availability,
+                opens_in=_time_until(decided.until, now) if decided.until else None,
+                machines=len(here) - len(waiting),
+                waiting=waiting,
+                last_error=errors.get((name, entry.provider)),
+            )
+
+
+def _state_of(entry: ListedProvider, group: NodeGroupId, state: ClusterState) -> EntryState:
+    before_first_pass = EntryState(Availability.CLOSED if entry.wait else Availability.OPEN)
+    return state.backlogs.get(group, Backlog()).entries.get(entry.provider, before_first_pass)
+
+
+def _time_until(moment: datetime, now: datetime) -> timedelta:
+    return timedelta(seconds=max(1, ceil((moment - now).total_seconds())))
+
+
+def wait_for_provider(group: RunNodeGroupSpec, state: ClusterState) -> Wait:
+    """Return the wait of a queued task, which names only the providers that may still take it."""
+    opened = []
+    closed = []
+    for entry in group.providers:
+        availability = _state_of(entry, group.group_id, state).availability
+        if availability is Availability.CLOSED:
+            closed.append(entry.provider)
+        elif availability not in _SET_ASIDE:
+            opened.append(entry.provider)
+    if opened and closed:
+        text = f"room on {' or '.join(opened)}, or later on {' or '.join(closed)}"
+    elif opened:
+        text = f"room on {' or '.join(opened)}"
+    elif closed:
+        text = f"{' or '.join(closed)} to open"
+    else:
+        text = "a provider, since all in its list are set aside"
+    return Wait(text, None, WaitKind.PROVIDER)
+
+
+def entry_text(entry: EntryStatus) -> str:
+    """Say what the entry does, and if it takes no task, why not and what would change that."""
+    error = f"; last error: {entry.last_error}" if entry.last_error else ""
+    match entry.state:
+        case Availability.OPEN:
+            return _activity(entry)
+        case Availability.AT_LIMIT:
+            return f"{_activity(entry)}; raise its parallel = {entry.parallel} for more"
+        case Availability.FULL if entry.waits_for:
+            return f"full: {entry.waiting[0]} waits for {entry.waits_for}"
+        case Availability.FULL:
+            return f"full: it has given no machine, and is still being asked{error}"
+        case Availability.CLOSED if entry.opens_in:
+            when = format_duration(entry.opens_in)
+            return f"opens in {when} if tasks still wait; a lower wait opens it sooner"
+        case Availability.CLOSED:
+            return f"opens once a task has waited for {format_duration(entry.wait)}"
+        case Availability.RESTING:
+            when = format_duration(entry.opens_in or timedelta(seconds=1))
+            return f"full: a waiting task has left it, so it is not asked for {when}{error}"
+        case Availability.FAILING:
+            return f"set aside: jobs fail on it; fix that, then `down` and `up --resume`{error}"
+        case Availability.BUDGET_SPENT:
+            return "set aside: the budget is spent; raise budget.total and `apply`"
+        case _:
+            assert_never(entry.state)
+
+
+def _activity(entry: EntryStatus) -> str:
+    if entry.machines:
+        return "works"
+    if entry.waiting:
+        return f"asked: {entry.waiting[0]} waits for {entry.waits_for or 'its machine'}"
+    return "open, and has no task"
