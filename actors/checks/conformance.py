@@ -112,16 +112,24 @@ class _Machine(Struct, frozen=True):
 
 
 def prepare(
-    loaded: LoadedShape, name: str | None, amount: float, laws: Sequence[str], time_limit: timedelta
+    loaded: LoadedShape,
+    name: str | None,
+    amount: float,
+    laws: Sequence[str],
+    time_limit: timedelta,
+    *,
+    entry: str | None = None,
 ) -> Prepared:
     """Prepare to test a provider on real rented machines, without renting any yet.
 
     `laws` names the conformance checks to run.  The machines will be like those of the group
-    `name`, and may cost `amount` dollars in total.  Raises RequestRefused, ShapeError or
-    ProviderError.
+    `name`, and may cost `amount` dollars in total.  If that group lists providers, `entry` names
+    the one to test.  Raises RequestRefused, ShapeError or ProviderError.
     """
-    row = _renting_group(loaded, name)
-    [group] = [group for group in loaded.shape.groups if group.group_id == row.group]
+    row = _renting_group(loaded, name, entry)
+    [group] = [
+        group.on(row.provider) for group in loaded.shape.groups if group.group_id == row.group
+    ]
     options = {
         key: value for key, value in group.shape.options.items() if key not in _NOT_OF_THE_MACHINE
     }
@@ -156,21 +164,29 @@ def prepare(
     return Prepared(run, meter, quote, loaded.providers[group.provider].kind)
 
 
-def _renting_group(loaded: LoadedShape, name: str | None) -> GroupOffers:
+def _renting_group(loaded: LoadedShape, name: str | None, entry: str | None) -> GroupOffers:
     """Return the offers of the group `name`, or of the only group that rents machines."""
     report = offers_for(loaded, [name] if name else ())
     rows = [row for row in report.groups if row.prices != "free"]
+    subject = f"group {name}" if name else loaded.file
+    if entry and report.has_lists:
+        rows = [row for row in rows if row.provider == entry]
+        subject += f" on {entry}"
     if not rows:
-        subject = f"group {name}" if name else loaded.file
         raise RequestRefused(
             f"{subject} rents no machines; for other providers, run the conformance kit with pytest"
         )
-    if len(rows) > 1:
-        names = ", ".join(row.group for row in rows)
+    groups = dict.fromkeys(row.group for row in rows)
+    if len(groups) > 1:
+        names = ", ".join(groups)
         raise RequestRefused(f"several groups rent machines; choose one with --group: {names}")
+    if len(rows) > 1:
+        names = ", ".join(row.provider for row in rows)
+        cause = f"group {rows[0].group} rents from several providers"
+        raise RequestRefused(f"{cause}; choose one with --provider: {names}")
     [row] = rows
     if row.error:
-        raise RequestRefused(f"{row.group}: {row.error}")
+        raise RequestRefused(f"{row.name}: {row.error}")
     return row
 
 

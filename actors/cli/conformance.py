@@ -64,7 +64,9 @@ def _report(options: Options, output: Output, lasting: ExitStack) -> Conformance
         if not (laws := laws_in_order(options.laws, options.first_law)):
             raise RequestRefused("each --law comes before that of --from; give only one of them")
         limit = options.timeout or TIME_LIMIT
-        prepared = prepare(loading.loaded, options.group, options.spend, laws, limit)
+        prepared = prepare(
+            loading.loaded, options.group, options.spend, laws, limit, entry=options.provider
+        )
         agree(prepared.quote, Options(yes=options.yes, quiet=False), output)
     except (RequestRefused, ShapeError, ProviderError, ValueError) as error:
         return replace(refused, error=str(error))

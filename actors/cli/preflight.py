@@ -4,6 +4,7 @@ import os
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from datetime import timedelta
 from threading import Timer
 
 from msgspec.structs import replace
@@ -15,6 +16,7 @@ from cluster_reconciler.actors.cli.log import logging_to
 from cluster_reconciler.actors.cli.output import Output, aligned, as_json
 from cluster_reconciler.actors.cli.usage import PROGRAM, UsageFault, WrongUsage
 from cluster_reconciler.actors.control import PROJECT_FILE
+from cluster_reconciler.actors.prices.estimates import when_asked
 from cluster_reconciler.actors.prices.offers import (
     ANSWER_TIMEOUT,
     GroupOffers,
@@ -128,7 +130,7 @@ def offers(options: Options, output: Output) -> int:
             usage = UsageFault(printable(error.reason), f"{PROGRAM} offers --help", "offers")
             raise WrongUsage(usage) from None
         is_refused = any(finding.level == "error" for finding in report.findings)
-        fails = is_refused or any(group.error for group in report.groups)
+        fails = is_refused or report.groups_without_machines()
         report = replace(report, exit_code=LEFT_OR_DIED if fails else DONE)
     if options.json:
         output.data(as_json(report))
@@ -142,19 +144,21 @@ def offers(options: Options, output: Output) -> int:
 
 
 def _offers_lines(report: OffersReport, *, colours: bool) -> Iterator[str]:
-    rented = [group for group in report.groups if group.prices != "free"]
-    if not rented:
+    if all(group.prices == "free" for group in report.groups):
         names = ", ".join(dict.fromkeys(group.provider for group in report.groups))
         where = f": these nodes run on {names}, at no price" if names else ""
         yield printable(f"nothing to rent{where}")
         return
-    for group in rented:
-        yield from _group_lines(group)
-        yield ""
+    for group in report.groups:
+        if group.prices != "free" or group.wait is not None:
+            yield from _group_lines(group)
+            yield ""
     if report.per_hour is None:
         yield "in all: not known"
     else:
-        yield f"in all: {dollars(report.per_hour)} an hour, {dollars(24 * report.per_hour)} a day"
+        most = "up to " if report.has_lists else ""
+        per_day = dollars(24 * report.per_hour)
+        yield f"in all: {most}{dollars(report.per_hour)} an hour, {per_day} a day"
     if (budget := report.budget) is None:
         yield "budget: none, so nothing limits the bill"
     else:
@@ -166,7 +170,14 @@ def _offers_lines(report: OffersReport, *, colours: bool) -> Iterator[str]:
 
 
 def _group_lines(group: GroupOffers) -> Iterator[str]:
-    head = f"{group.group}: {counted(group.machines, 'machine')} from {group.provider}"
+    machines = f"{counted(group.machines, 'machine')} from {group.provider}"
+    head = f"{group.group}: {machines}"
+    if group.wait is not None:
+        when = when_asked(timedelta(seconds=group.wait))
+        if group.prices == "free":
+            yield printable(f"{group.group}: on {group.provider} {when}, at no price")
+            return
+        head = f"{group.group}: up to {machines} {when}"
     if not group.offers:
         yield printable(head)
         yield printable(f"  {group.error or 'this provider shows no offers and no prices'}")

@@ -1,22 +1,47 @@
 """Estimates what groups would cost at the offered prices, and checks that against the budget."""
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import timedelta
 
 from cluster_reconciler.actors.shapes.checks.stages import at_the_same_time
 from cluster_reconciler.actors.system.text import counted, listed
+from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.renting import Finding, Offer
 from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec
 from cluster_reconciler.messages.conflicts import lifecycle_of
 from cluster_reconciler.messages.money import dollars
 
-Offers = Mapping[str, Sequence[Offer]]
-"""Maps each group's name to the machines on offer for it, best first.  A group without an entry
-costs nothing.
+Key = tuple[str, str]
+"""The names of a group and of one of its providers."""
+Offers = Mapping[Key, Sequence[Offer]]
+"""The machines on offer for each group at each provider, best first.  A missing key costs nothing.
 """
+PricesByGroup = dict[str, Counter[float]]
+"""For each group's name, how many machines it has at each hourly price."""
 
 ROUNDING = 1e-9
 _YEARS_MAX = timedelta(days=100 * 365)
+
+
+def key_of(alone: RunNodeGroupSpec) -> Key:
+    """Return the key of a group on one provider, as `on_each_provider` gives it."""
+    assert not alone.providers, f"{alone.group_id} has a key for each of its providers"
+    return alone.group_id, alone.provider
+
+
+def waits_of(shape: ClusterShape) -> dict[Key, timedelta]:
+    """Return the `wait` of each entry of each list of providers."""
+    return {
+        (group.group_id, entry.provider): entry.wait
+        for group in shape.groups
+        for entry in group.providers
+    }
+
+
+def when_asked(wait: timedelta) -> str:
+    """Say when an entry with this `wait` may rent."""
+    return f"once a task has waited {format_duration(wait)}" if wait else "without a wait"
 
 
 def chosen(offers: Sequence[Offer], machines: int) -> list[tuple[Offer, int]]:
@@ -33,14 +58,22 @@ def chosen(offers: Sequence[Offer], machines: int) -> list[tuple[Offer, int]]:
 
 
 def per_hour_of(wanted: Sequence[tuple[RunNodeGroupSpec, int]], offers: Offers) -> float | None:
-    """Return the hourly price of these (group, machine count) pairs, or None if it is unknown.
+    """Return the hourly price of these (group, machine count) pairs, or None if it is unknown."""
+    prices = prices_of(wanted, offers)
+    return None if prices is None else highest_sum(prices, {})
+
+
+def prices_of(
+    wanted: Sequence[tuple[RunNodeGroupSpec, int]], offers: Offers
+) -> PricesByGroup | None:
+    """Price each machine of these (group, machine count) pairs.  Return None if a price is unknown.
 
     If a group has too few offers, its remaining machines are priced at its most expensive offer.
     """
-    total = 0.0
+    prices: PricesByGroup = {group.group_id: Counter() for group, _ in wanted}
     gone = set[tuple[str, str]]()
     for group, machines in wanted:
-        if not machines or (group_offers := offers.get(group.group_id)) is None:
+        if not machines or (group_offers := offers.get(key_of(group))) is None:
             continue
         taken = chosen(
             [offer for offer in group_offers if (group.provider, offer.id) not in gone], machines
@@ -53,6 +86,21 @@ def per_hour_of(wanted: Sequence[tuple[RunNodeGroupSpec, int]], offers: Offers) 
         for price, number in amounts:
             if price is None:
                 return None
+            prices[group.group_id][price] += number
+    return prices
+
+
+def highest_sum(prices: PricesByGroup, at_once: Mapping[str, int]) -> float:
+    """Add up the prices.  Of a group in `at_once`, only that many of the highest count.
+
+    The entries of a list may together have room for more machines than their job can use.
+    """
+    total = 0.0
+    for group, machines in prices.items():
+        room = at_once.get(group, machines.total())
+        for price in sorted(machines, reverse=True):
+            number = min(machines[price], room)
+            room -= number
             total += price * number
     return round(total, 6)
 
@@ -62,9 +110,14 @@ def highest_per_hour(shape: ClusterShape, offers: Offers) -> float | None:
 
     The prices of groups that run one after another are not added together.
     """
-    stages = ([(g, g.at_once) for g in groups] for groups in at_the_same_time(shape.groups))
-    prices = [per_hour_of(wanted, offers) for wanted in stages]
-    return None if None in prices else max(filter(None, prices), default=0.0)
+    highest = 0.0
+    for groups in at_the_same_time(shape.groups):
+        wanted = [(alone, alone.at_once) for group in groups for alone in group.on_each_provider()]
+        prices = prices_of(wanted, offers)
+        if prices is None:
+            return None
+        highest = max(highest, highest_sum(prices, {g.group_id: g.at_once for g in groups}))
+    return highest
 
 
 def time_paid_for(shape: ClusterShape, per_hour: float | None) -> timedelta | None:
@@ -91,7 +144,9 @@ def over_budget(shape: ClusterShape, offers: Offers) -> Iterator[Finding]:
     advice = "raise per_hour, or ask for fewer or cheaper machines"
     errors: dict[str, Finding] = {}
     for groups in at_the_same_time(shape.groups):
-        rented = [group for group in groups if group.is_used and group.group_id in offers]
+        # A job that lists providers can start if it can on the cheapest of them.
+        cheapest = [_on_cheapest_provider(group, offers) for group in groups if group.is_used]
+        rented = [group for group in cheapest if key_of(group) in offers]
         lifecycles = [(group, lifecycle_of(group)) for group in rented]
         services = [(g, g.count) for g, lifecycle in lifecycles if not lifecycle.is_job]
         jobs = [
@@ -115,6 +170,10 @@ def over_budget(shape: ClusterShape, offers: Offers) -> Iterator[Finding]:
     if not errors and (price := highest_per_hour(shape, offers) or 0) > limit + ROUNDING:
         text = f"all jobs at once would cost {dollars(price)} {above}, so they take turns"
         yield Finding("budget", "warning", text, "raise per_hour if they should run together")
+
+
+def _on_cheapest_provider(group: RunNodeGroupSpec, offers: Offers) -> RunNodeGroupSpec:
+    return min(group.on_each_provider(), key=lambda alone: per_hour_of([(alone, 1)], offers) or 0)
 
 
 def _named(wanted: Sequence[tuple[RunNodeGroupSpec, int]]) -> str:

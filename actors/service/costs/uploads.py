@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 
+from cluster_reconciler.actors.prices.estimates import Key, key_of
 from cluster_reconciler.actors.system.text import counted, size_text
 from cluster_reconciler.executors import copied_files, matrix_files, named_inputs
 from cluster_reconciler.executors.named_inputs import left_out_of
@@ -50,16 +51,16 @@ class _Count:
         return f"{least}{counted(self._files, 'file')}, {size_text(self._size)}"
 
 
-def upload_lines(groups: Sequence[RunNodeGroupSpec], shape: ClusterShape) -> dict[str, list[str]]:
-    """Return, by group, the lines of a price quote that say what is uploaded to the machines."""
+def upload_lines(groups: Sequence[RunNodeGroupSpec], shape: ClusterShape) -> dict[Key, list[str]]:
+    """Return, by group and provider, the lines of a price quote that say what is uploaded."""
     until = time.monotonic() + COUNT_S
     counts = {
-        group.group_id: [(label, _Count(paths, until)) for label, paths in _sources(group, shape)]
+        key_of(group): [(label, _Count(paths, until)) for label, paths in _sources(group, shape)]
         for group in groups
     }
     return {
-        group.group_id: [
-            *(f"uploads {label}: {count.words()}" for label, count in counts[group.group_id]),
+        key_of(group): [
+            *(f"uploads {label}: {count.words()}" for label, count in counts[key_of(group)]),
             *(f"passes on the variables of {file}" for file in group.boot.env_file),
         ]
         for group in groups

@@ -155,7 +155,7 @@ def test_the_rental_confirmation_prompt_stops_counting_files_to_upload_after_a_t
     monkeypatch.setattr(uploads, "_of_input", lambda source: repeat(f"{source}/file"))
     group = Group("w", command="go", inputs={"data": tmp_path})
 
-    [line] = uploads.upload_lines([group], ClusterShape(groups=[group]))["w"]
+    [line] = uploads.upload_lines([group], ClusterShape(groups=[group]))["w", "process"]
 
     assert re.search(r"as data: (at least \d+ file|not counted)", line)
 

@@ -1,0 +1,268 @@
+"""Works out which rented machines each group has, and how many more it may rent."""
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from datetime import datetime, timedelta
+from functools import partial
+from math import inf
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.prices.estimates import Key, key_of
+from cluster_reconciler.actors.runtime.errors import StartFailed
+from cluster_reconciler.actors.runtime.takeover.leases import begin_call
+from cluster_reconciler.actors.runtime.takeover.resume import SHORT_TIMEOUT
+from cluster_reconciler.actors.store.file import Stored
+from cluster_reconciler.decider import ClusterState, JobResult, Life
+from cluster_reconciler.decider.state import is_live, life_of
+from cluster_reconciler.executors.operations.checked_provider import checked_listing
+from cluster_reconciler.executors.provider import LeaseState, Provider
+from cluster_reconciler.messages import (
+    AttemptIdentity,
+    ClusterShape,
+    LogicalNodeSpec,
+    RunNodeGroupSpec,
+)
+from cluster_reconciler.messages.spec_changes import SpecChange, change_between, is_same_work
+
+
+class Known(Struct, frozen=True, gc=False):
+    """What a price quote needs to know about an existing node: what its machine costs, and whether
+    its job has finished.
+    """
+
+    spec: LogicalNodeSpec
+    price: float | None
+    is_done: bool
+    has_succeeded: bool = False
+
+    def stays_done(self, spec: LogicalNodeSpec) -> bool:
+        """Return whether the node's job has ended, and would not run again for `spec`."""
+        is_unchanged = change_between(self.spec, spec) in {SpecChange.NONE, SpecChange.IN_PLACE}
+        if self.is_done and is_unchanged:
+            return True
+        return self.has_succeeded and is_same_work(self.spec, spec)
+
+    def keeps_machine(self, spec: LogicalNodeSpec) -> bool:
+        """Return whether the node has a machine that would also serve for `spec`."""
+        return not self.is_done and change_between(self.spec, spec) is not SpecChange.NEW_MACHINE
+
+
+class Listing(Struct, frozen=True):
+    """What limits an entry of a list of providers, apart from its own `parallel`."""
+
+    wait: timedelta
+    parallel: float
+    """The job's `parallel` over all its providers, or infinity."""
+    tasks: int
+    """The number of tasks that the job's providers share."""
+    is_finished: bool
+    """Whether all tasks have ended.  They count nevertheless, since `restart` shows no quote."""
+
+    @property
+    def at_once(self) -> int:
+        """Return how many machines the job can use at once, over all its providers."""
+        return int(min(self.tasks, self.parallel))
+
+
+class Need(Struct, frozen=True):
+    """The machines that one group has at one provider, and its nodes that may still need one."""
+
+    group: RunNodeGroupSpec
+    """The group as it is on that provider alone."""
+    kept: tuple[float | None, ...]
+    """The hourly price of each already rented machine that the group keeps, or None where it is
+    unknown.
+    """
+    waiting: tuple[str, ...]
+    """The names of the group's nodes that still need a machine, now or after other jobs finish."""
+    listing: Listing | None = None
+    """None if the group does not list providers."""
+
+    @property
+    def key(self) -> Key:
+        """Return the names of the group and the provider."""
+        return key_of(self.group)
+
+    @property
+    def name(self) -> str:
+        """Return the group's name for messages, with the provider if the group lists several."""
+        return " on ".join(self.key) if self.listing else self.group.group_id
+
+    @property
+    def machines(self) -> int:
+        """Return how many new machines the group would rent at once, within its
+        `parallel` limit.
+        """
+        capacity = (self.group.parallel or self.group.count) - len(self.kept)
+        return max(0, min(len(self.waiting), capacity))
+
+    @property
+    def kept_price(self) -> float:
+        """Return the total hourly price of the group's existing machines that will stay in use."""
+        return sum(filter(None, self.kept))
+
+    def allows_more_than(self, old: "Need | None") -> bool:
+        """Return whether an edit adds this entry to a list, or lets it rent sooner or more."""
+        if old is None:
+            return self.listing is not None
+        if self.listing is None or old.listing is None:
+            return self.listing != old.listing
+        return (
+            self.listing.wait < old.listing.wait
+            or self.listing.parallel > old.listing.parallel
+            or (self.group.parallel or inf) > (old.group.parallel or inf)
+        )
+
+    def rents_more_than(self, old: "Need | None") -> bool:
+        """Return whether the group needs additional or different machines after an edit."""
+        if not self.waiting:
+            return False
+        if old is None or old.group.shape != self.group.shape:
+            return True
+        if old.listing and old.listing.is_finished and self.listing:
+            return not self.listing.is_finished
+        return self.machines > old.machines or not {*self.waiting} <= {*old.waiting}
+
+
+def new_machines(needs: Collection[Need]) -> int:
+    """Return how many machines may be rented at once.  The entries of a list share its tasks."""
+    machines = Counter[str]()
+    for need in needs:
+        name = need.group.group_id
+        machines[name] += need.machines
+        if need.listing:
+            machines[name] = min(machines[name], need.listing.at_once)
+    return machines.total()
+
+
+def as_listed(stored: Stored, providers: Sequence[Provider]) -> Stored:
+    """Check the saved state against the providers, and return a copy in which the rented machines
+    that are gone are marked `ending`.
+
+    A machine that is powered off, but keeps a job's results on its disk, is not gone.  If a
+    provider does not answer, its machines are assumed to exist.
+    """
+    run_id = stored.shape.run_id
+    rented = {stored.spec_of(attempt).provider for attempt in stored.attempts if attempt.bill}
+    begin = partial(begin_call, SHORT_TIMEOUT, "a provider", "list its machines")
+    answers = {
+        provider.kind: begin(partial(checked_listing, provider, run_id))
+        for provider in providers
+        if provider.kind in rented and not stored.draining
+    }
+    alive = {}
+    keeping = {attempt.attempt for attempt in stored.attempts if attempt.stopped_price is not None}
+    for kind, answer in answers.items():
+        with suppress(StartFailed):
+            alive[kind] = {
+                lease.identity
+                for lease in answer()
+                if lease.state is LeaseState.LIVE or lease.identity.attempt in keeping
+            }
+    attempts = []
+    for attempt in stored.attempts:
+        listed = alive.get(stored.spec_of(attempt).provider)
+        identity = AttemptIdentity(run_id, attempt.node, attempt.attempt)
+        is_gone = listed is not None and identity not in listed
+        attempts.append(replace(attempt, ending=True) if is_gone else attempt)
+    return replace(stored, attempts=tuple(attempts))
+
+
+def known_in_store(stored: Stored, gone: datetime | None, *, reruns: bool) -> Iterator[Known]:
+    """Yield the saved nodes that may need no new machine when the run resumes, because they still
+    have one or their job is finished.
+
+    `gone` is a cutoff: a machine last seen before that moment is assumed to have shut itself down.
+    If `reruns` is true, failed jobs will run again, so they do not count as finished.
+    """
+    for attempt in (*stored.attempts, *stored.resting) if not stored.draining else ():
+        result = attempt.life.result if attempt.life else None
+        is_done = result is JobResult.SUCCEEDED or (result is not None and not reruns)
+        is_late = (
+            bool(gone and attempt.bill and attempt.bill.since < gone)
+            and attempt.stopped_price is None
+        )
+        has_ended = attempt.ending or is_late
+        if is_done or (not has_ended and (attempt.lease or attempt.bill)):
+            price = attempt.bill.price if attempt.bill else None
+            yield Known(stored.spec_of(attempt), price, is_done, _has_succeeded(attempt.life))
+
+
+def known_in_state(state: ClusterState) -> Iterator[Known]:
+    """Yield the nodes of a running cluster that already have a machine, or whose job has ended."""
+    for node in state.nodes.values():
+        is_done = life_of(node).result is not None
+        if is_done or (is_live(node) and (node.record.lease or node.bill)):
+            price = node.bill.price if node.bill else None
+            yield Known(node.record.desired, price, is_done, _has_succeeded(node.life))
+
+
+def _has_succeeded(life: Life | None) -> bool:
+    return life is not None and life.outcome is JobResult.SUCCEEDED
+
+
+def needs_of(shape: ClusterShape, paid: Collection[str], known: Iterable[Known]) -> Iterator[Need]:
+    """Yield what each group needs from each of the `paid` providers that it uses."""
+    by_node = {str(node.spec.logical_node_id): node for node in known}
+    for group in shape.groups:
+        if not any(name in paid for name in group.provider_names):
+            continue
+        if group.providers:
+            yield from _needs_of_list(shape, group, paid, by_node)
+        else:
+            yield _need_of(shape, group, by_node)
+
+
+def _need_of(shape: ClusterShape, group: RunNodeGroupSpec, known: Mapping[str, Known]) -> Need:
+    stopped = {*shape.stopped}
+    kept = list[float | None]()
+    waiting: list[str] = []
+    for spec in shape.specs_of(group):
+        node = known.get(spec.logical_node_id)
+        if spec.logical_node_id in stopped or (node and node.stays_done(spec)):
+            continue
+        if node and node.keeps_machine(spec):
+            kept.append(node.price)
+        else:
+            waiting.append(spec.logical_node_id)
+    if group.open_matrix:  # Rows are added without a question, so price all its slots now.
+        waiting += [""] * (group.at_once - len(kept) - len(waiting))
+    if pool := group.pool:  # Its nodes have the machines, and each takes a task.
+        has = ((known.get(spec.logical_node_id), spec) for spec in shape.specs_of(pool))
+        prices = [node.price for node, spec in has if node and node.keeps_machine(spec)]
+        waiting = waiting[max(0, len(prices) - len(kept)) :]
+        kept = prices
+    return Need(group, tuple(kept), tuple(waiting))
+
+
+def _needs_of_list(
+    shape: ClusterShape, group: RunNodeGroupSpec, paid: Collection[str], known: Mapping[str, Known]
+) -> Iterator[Need]:
+    """Yield a need for each paid entry of the group's list.
+
+    Each entry may get any unfinished task: one that runs elsewhere may lose its machine, and
+    `start` brings back a stopped one without a quote.
+    """
+    done = set[str]()
+    kept: dict[str, dict[str, float | None]] = {name: {} for name in group.provider_names}
+    for alone in group.on_each_provider():
+        for spec in shape.specs_of(alone):
+            node = known.get(spec.logical_node_id)
+            if node is None or node.spec.provider != spec.provider:
+                continue
+            if node.stays_done(spec):
+                done.add(spec.logical_node_id)
+            elif node.keeps_machine(spec):
+                kept[spec.provider][spec.logical_node_id] = node.price
+    done.update(shape.cancelled)
+    unfinished = [task for task in shape.tasks_of(group) if task not in done]
+    tasks = unfinished or [*shape.tasks_of(group)]
+    for entry in group.providers:
+        if entry.provider in paid and tasks:
+            own = kept[entry.provider]
+            waiting = tuple(task for task in tasks if task not in own)
+            listing = Listing(entry.wait, group.parallel or inf, len(tasks), not unfinished)
+            yield Need(group.on(entry.provider), tuple(own.values()), waiting, listing)
