@@ -79,9 +79,14 @@ def change_between(old: LogicalNodeSpec, new: LogicalNodeSpec) -> SpecChange:
 
 
 def needs_restart(old: RunNodeGroupSpec, new: RunNodeGroupSpec) -> bool:
-    """Return whether a running node must restart to get from the group `old` to `new`."""
-    change = change_between(first_node(old), first_node(new))
-    return change in {SpecChange.NEW_LIFE, SpecChange.NEW_MACHINE}
+    """Return whether a running node must restart to get from the group `old` to `new`.
+
+    For a job that lists providers, it is enough that this holds on one that stays in the list.
+    """
+    staying = [name for name in old.provider_names if name in new.provider_names]
+    pairs = [(old.on(name), new.on(name)) for name in staying] or [(old, new)]
+    changes = (change_between(first_node(was), first_node(now)) for was, now in pairs)
+    return any(change in {SpecChange.NEW_LIFE, SpecChange.NEW_MACHINE} for change in changes)
 
 
 def is_same_work(old: LogicalNodeSpec, new: LogicalNodeSpec) -> bool:

@@ -7,10 +7,12 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.store.file import Stored, StoredAttempt
 from cluster_reconciler.executors.providers.common.options import SAME_FOLDER
 from cluster_reconciler.messages import LogicalNodeSpec, RunNodeGroupSpec
+from cluster_reconciler.messages.former_providers import Entries, FormerProviders
+from cluster_reconciler.messages.group import ListedProvider
 from cluster_reconciler.messages.lives import Move
 from cluster_reconciler.messages.spec_changes import COPY, with_moved_files
 
-_Spec = TypeVar("_Spec", LogicalNodeSpec, RunNodeGroupSpec)
+_Spec = TypeVar("_Spec", LogicalNodeSpec, RunNodeGroupSpec, ListedProvider)
 
 
 def moved(stored: Stored, move: Move) -> Stored:
@@ -49,9 +51,20 @@ def moved(stored: Stored, move: Move) -> Stored:
 
     attempts = tuple(attempt(entry, has_machine=True) for entry in stored.attempts)
     resting = tuple(attempt(entry, has_machine=False) for entry in stored.resting)
-    groups = tuple(_with_all_paths(group, move) for group in stored.shape.groups)
-    shape = replace(stored.shape, groups=groups)
+    groups = tuple(
+        group.changed_on_each_provider(lambda alone: _with_all_paths(alone, move))
+        for group in stored.shape.groups
+    )
+    former = {
+        name: FormerProviders(_moved_entries(old.entries, move), _moved_entries(old.beside, move))
+        for name, old in stored.shape.former.items()
+    }
+    shape = replace(stored.shape, groups=groups, former=former)
     return replace(stored, shape=shape, specs=specs, attempts=attempts, resting=resting)
+
+
+def _moved_entries(entries: Entries, move: Move) -> Entries:
+    return {name: _with_all_paths(entry, move) for name, entry in entries.items()}
 
 
 def _with_local_paths(spec: _Spec, move: Move) -> _Spec:

@@ -136,7 +136,7 @@ class World(SteppingWorld):
         )
         self.executors.inherited = first.leases
         cluster._world.recording = None
-        shape = replace(shape, pinned=first.shape.pinned)
+        shape = replace(shape, pinned=first.shape.pinned, former=first.shape.former)
         driver = Driver(shape, retry, first_attempt=first.first_attempt, check_invariants=True)
         inherit(driver, first.inherited, self.now, retry)
         actor = DriverActor(system, driver, cluster._world, cluster._after)
