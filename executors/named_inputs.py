@@ -155,7 +155,7 @@ def left_out_of(group: RunNodeGroupSpec, shape: ClusterShape) -> list[str]:
         *group.boot.lifecycle.outputs_of_all(group.matrix),
         *excluded_from_copy(group.boot),
         *_copies_in(group.shape.options.get(COPY), shape),
-        *(file for other in shape.groups for file in other.boot.env_file),
+        *(file for other in shape.on_each_provider() for file in other.boot.env_file),
         *fetched_folders(shape),
         *_sources_of_rows(group, shape),
     ]

@@ -147,7 +147,7 @@ def project_of(loaded: LoadedShape, files: tuple[str, ...], run: Controlled) -> 
     secret_files = {*map(full, referred)}
     outputs, plug_ins = set[str](), set[str]()
     extras = {*run.extras}
-    for group in loaded.shape.groups:
+    for group in loaded.shape.on_each_provider():
         code.add(group.shape.options.get("copy", ""))
         data |= _mounted_paths(group, run.host, lambda path: full(path) in of_host)
         secret_files |= {*group.boot.env_file}

@@ -40,6 +40,7 @@ from cluster_reconciler.actors.runtime.provenance import Provenance
 from cluster_reconciler.actors.runtime.receiver import EventDelivery, Receiver
 from cluster_reconciler.actors.runtime.snapshots import with_left_out
 from cluster_reconciler.actors.runtime.subscriptions import Subscriptions
+from cluster_reconciler.actors.runtime.takeover.first_contact import POLL, forget_used
 from cluster_reconciler.actors.runtime.takeover.leases import Resumed, Takeover
 from cluster_reconciler.actors.runtime.wall_clock import WallClock
 from cluster_reconciler.actors.store.file import RunStore
@@ -75,6 +76,8 @@ from cluster_reconciler.messages import (
     BootstrapSessionId,
     ClusterShape,
     CommandEnded,
+    CreateDeferred,
+    CreateLease,
     ExecutorResult,
     LeaseDestroyed,
     LogicalNodeId,
@@ -237,11 +240,21 @@ class Assembly:
         self._executors.carry_out, self.actor.changed = self._carry_out, self._changed
 
     def _carry_out(self, provisioner: Provisioner, command: NodeManagerCommand) -> OperationOutcome:
+        if type(command) is CreateLease and self._awaits_contact(provisioner, command):
+            return CreateDeferred(POLL, command.price_max)
         self.recorder.before_call(provisioner.identity.node, command)
         command = with_left_out(command, self.driver.desired.shape)
         outcome = self._provenance.carry_out(provisioner, command)
         self.recorder.after_call(provisioner.identity.node, outcome)
         return outcome
+
+    def _awaits_contact(self, provisioner: Provisioner, create: CreateLease) -> bool:
+        """Return whether a new order must wait for its provider's answer.  Raises CallFailed."""
+        contact = self._takeover.contact
+        only_looks = create.adopt_only or provisioner.lease.unresolved or provisioner.lease.known
+        if contact is None or only_looks:
+            return False
+        return not contact.may_order(create.spec.provider, provisioner.identity)
 
     def _changed(self, touched: set[LogicalNodeId]) -> None:
         self.recorder.look(touched)  # First, because the store may forget what has changed.
@@ -406,7 +419,16 @@ class Assembly:
         """Return the hosts and provider services that could not be checked for leftover machines
         when the cluster shut down.
         """
-        return [item for check in self._lease_checks.values() for item in check.unchecked()]
+        return [item for check in self._checks_at_the_end() for item in check.unchecked()]
+
+    def _checks_at_the_end(self) -> list[LeaseCheck]:
+        """Return the checks of all providers at which a machine may be left."""
+        contact = self._takeover.contact
+        return [
+            check
+            for kind, check in self._lease_checks.items()
+            if contact is None or not contact.is_unused(kind) or check.unknown
+        ]
 
     def kept_outputs(self) -> list[str]:
         """Return the folders in which providers keep outputs that were not fetched."""
@@ -419,7 +441,7 @@ class Assembly:
         A short run may have ended before the first periodic check.  This waits up to about
         `seconds` for the lists.  Afterwards, `unknown_leases` reports any leaked machines.
         """
-        for wait in [check.begin_last(seconds) for check in self._lease_checks.values()]:
+        for wait in [check.begin_last(seconds) for check in self._checks_at_the_end()]:
             wait()
 
     def _known_leases(self, kind: ProviderKind) -> Known:
@@ -578,6 +600,13 @@ class Assembly:
 
     # -- the end ----------------------------------------------------------------------------------
 
+    def _forget_used_providers(self) -> None:
+        """Let the next run with this state file begin with no used provider."""
+        resumed = self._takeover.resumed
+        is_over = self.driver.draining and not self.driver.state.nodes
+        if resumed and self._takeover.contact and is_over:
+            forget_used(resumed.store.path)
+
     def end(self, *, close_providers: bool = True) -> None:
         """Stop the cluster's components, taking at most about CLOSE_TIMEOUT in total.
 
@@ -621,6 +650,7 @@ class Assembly:
             *(lambda provider=provider: _close_within(provider, left()) for provider in providers),
             self._provenance.close,
             self.subscriptions.close,
+            self._forget_used_providers,
             self._takeover.locks.close,
             lambda: self.delivery.settle(left(0.2).total_seconds()) if self.delivery else None,
         ]

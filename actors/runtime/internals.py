@@ -146,7 +146,7 @@ class ClusterInternals:
         """Return the names of the providers that are keeping a group off `host`, because the
         group's jobs failed there.
         """
-        groups = self._driver.desired.shape.groups
+        groups = self._driver.desired.shape.on_each_provider()
         avoiding = self._driver.hosts.groups_that_avoid(host)
         return sorted({group.provider for group in groups if group.group_id in avoiding})
 

@@ -120,7 +120,7 @@ class Snapshots:
                     taken[group.group_id] = code.snapshot(
                         folder, self._folder, left_out_of(group, shape)
                     )
-                    boots = (other.boot for other in shape.groups)
+                    boots = (other.boot for other in shape.on_each_provider())
                     commits.note_commit(
                         folder, taken[group.group_id], left_out_of(group, shape), boots
                     )

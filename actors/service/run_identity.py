@@ -246,7 +246,7 @@ def outputs_in_pods(loaded: LoadedShape) -> dict[str, timedelta]:
     pods = {name for name, entry in loaded.providers.items() if entry.kind == "kubernetes"}
     return {
         group.group_id: lifecycle.fetch_timeout
-        for group in loaded.shape.groups
+        for group in loaded.shape.on_each_provider()
         if group.provider in pods and (lifecycle := group.boot.lifecycle) and lifecycle.outputs
     }
 

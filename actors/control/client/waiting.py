@@ -390,7 +390,7 @@ def once_timeout(shape: ClusterShape) -> timedelta:
     This is ten minutes, plus the slowest group's time for setup and readiness checks.
     """
     longest = timedelta(0)
-    for boot in (group.boot for group in shape.groups if group.count):
+    for boot in (group.boot for group in shape.on_each_provider() if group.count):
         setup = (
             boot.lifecycle.time_to_set_up
             if boot.lifecycle and boot.lifecycle.setup_line

@@ -49,10 +49,11 @@ from cluster_reconciler.executors.synced import sync_folder
 if TYPE_CHECKING:
     from cluster_reconciler.actors.control.run_dir.passes import Queue
 
-VERSION = 4
+VERSION = 5
 """The latest format version of `run.json`.
 
 Version 2 wraps the record so that release 0.2.0 leaves the run alone; see `_with_placeholder`.
+Version 5 has a job that lists providers, of which older releases would see only the first.
 Version 3 adds `finishes_jobs`, which older releases must not ignore, since they would stop running
 jobs.
 """

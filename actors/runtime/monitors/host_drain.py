@@ -216,7 +216,7 @@ class HostDrain:
         specs = {
             AttemptIdentity(spec.run_id, name, state.nodes[name].attempt): spec
             for name in (*seeking, *services)
-            if (spec := desired.nodes.get(name))
+            if (spec := desired.spec_for(name, state.nodes[name]))
         }
         question, until, answer = self._capacity
         if specs != question or monotonic() > until:

@@ -21,6 +21,7 @@ from cluster_reconciler.actors.runtime.errors import (
     StartFailed,
     named_leftover,
 )
+from cluster_reconciler.actors.runtime.takeover.first_contact import FirstContact, lists_providers
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.store.first_state import FirstState
 from cluster_reconciler.executors.capabilities import by_kind
@@ -31,7 +32,7 @@ from cluster_reconciler.executors.provider import (
     ListedLease,
     Provider,
 )
-from cluster_reconciler.messages import NodeAttemptId, RunId
+from cluster_reconciler.messages import ClusterShape, NodeAttemptId, RunId
 
 LISTING_TIMEOUT = timedelta(seconds=30)
 """The timeout for listing a provider's machines when a cluster starts.  Startup fails after it,
@@ -76,10 +77,16 @@ class Takeover(Struct, frozen=True):
     """
     locks: ExitStack
     resumed: Resumed | None = None
+    contact: FirstContact | None = None
+    """Knows the unused providers, if a job of the run lists providers."""
 
 
 def take_over(
-    providers: Sequence[Provider], run_id: RunId, *, reclaim: bool, standby: Collection[str] = ()
+    providers: Sequence[Provider],
+    shape: ClusterShape,
+    *,
+    reclaim: bool,
+    standby: Collection[str] = (),
 ) -> Takeover:
     """Lock the run, and clean up the machines that an earlier reconciler process left.
 
@@ -87,20 +94,26 @@ def take_over(
     Providers on `standby` are asked only with `reclaim`.  Raises RunLocked or StartFailed, after
     releasing the locks.
     """
+    run_id = shape.run_id
     with ExitStack() as locks:
         lock_run(providers, run_id, locks)
-        listed = [
-            (provider, lease)
-            for provider in providers
-            if reclaim or provider.kind not in standby
-            for lease in begin_listing(provider, run_id)()
-        ]
+        contact = None
+        if lists_providers(shape) and not reclaim:
+            contact = FirstContact(providers, run_id)
+            contact.ask_unused(standby)
+            contact.await_one_for_each_group(shape, LISTING_TIMEOUT)
+            answers = contact.answers()
+        else:
+            asked = (p for p in providers if reclaim or p.kind not in standby)
+            answers = {provider.kind: begin_listing(provider, run_id)() for provider in asked}
+        listed = [(p, lease) for p in providers for lease in answers.get(p.kind) or ()]
         remaining = tuple(
             lease for provider, lease in listed if not _reclaimed(provider, lease, reclaim)
         )
         leftovers = tuple(lease for _, lease in listed)
         highest = max((lease.identity.attempt for lease in leftovers), default=0)
-        return Takeover(NodeAttemptId(highest + 1), leftovers, remaining, locks.pop_all())
+        first_attempt = NodeAttemptId(highest + 1)
+        return Takeover(first_attempt, leftovers, remaining, locks.pop_all(), contact=contact)
 
 
 def lock_run(providers: Sequence[Provider], run_id: RunId, locks: ExitStack) -> None:

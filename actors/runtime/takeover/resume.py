@@ -12,6 +12,8 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from cluster_reconciler.actors.runtime.errors import (
     LeftLease,
     RunLocked,
@@ -22,6 +24,12 @@ from cluster_reconciler.actors.runtime.errors import (
 from cluster_reconciler.actors.runtime.monitors.leases import some_of
 from cluster_reconciler.actors.runtime.monitors.spend import ends_after
 from cluster_reconciler.actors.runtime.shape_edits import DEFAULT_RUN
+from cluster_reconciler.actors.runtime.takeover.first_contact import (
+    FirstContact,
+    Leases,
+    lists_providers,
+    noted_as_used,
+)
 from cluster_reconciler.actors.runtime.takeover.leases import (
     LISTING_TIMEOUT,
     STILL_ALIVE,
@@ -69,6 +77,10 @@ MAY_BE_FOREIGN = (
     "taking over {}, which {} does not list; such nodes and their results may be another "
     "program's that has the default run_id too, so give each program its own `run_id`"
 )
+MAY_HAVE_TASKS = (
+    "tasks of this run may be there, and the state file does not say which; try again when it "
+    "answers, or end them there and take the provider and its table out of the file"
+)
 
 _Announced = Mapping[AttemptIdentity, tuple[LogicalNodeSpec, LeaseFacts | None]]
 """The attempts in the state file, each with its spec and its machine, if it has one."""
@@ -106,6 +118,10 @@ def resume(
     with ExitStack() as locks:
         lock_run(providers, run_id, locks)
         stored, aside = _read(store, run_id, locks, warnings)
+        needs_listings = not (stored and stored.attempts)
+        contact = _first_contact(providers, shape, store, stored, is_damaged=aside is not None)
+        if contact is not None and stored is not None:
+            stored = _without_unsent_orders(stored, contact)
         announced = {
             AttemptIdentity(run_id, attempt.node, attempt.attempt): (
                 file.spec_of(attempt),
@@ -117,7 +133,12 @@ def resume(
         _expect(providers, ((identity, *known) for identity, known in announced.items()))
         unused = set() if aside else {*standby} - {spec.provider for spec, _ in announced.values()}
         asked = [provider for provider in providers if provider.kind not in unused]
-        listings = _listings(asked, run_id, announced)
+        if contact is None:
+            answers = _answers(asked, run_id, are_needed=needs_listings)
+        else:
+            contact.ask_unused(unused)
+            answers = _answers_with_lists(asked, shape, contact, are_needed=needs_listings)
+        listings = {ProviderKind(p.kind): _listing(p, answers[p.kind], announced) for p in asked}
         listed = tuple(lease for listing in listings.values() for lease in listing.leases or ())
         beyond = tuple(lease for lease in listed if lease.out_of_reach)
         for lease in beyond:
@@ -140,7 +161,7 @@ def resume(
             )
         store.notes = (stored.notes if stored else {}) | store.notes
         resumed = Resumed(store, first, aside, tuple(warnings), left)
-        return Takeover(first.first_attempt, listed, beyond, locks.pop_all(), resumed)
+        return Takeover(first.first_attempt, listed, beyond, locks.pop_all(), resumed, contact)
 
 
 def _ended_by_timers(first: FirstState, listings: Mapping[ProviderKind, Listing]) -> Iterator[str]:
@@ -199,34 +220,85 @@ def refuse_other_run(stored: Stored | None, path: Path, run_id: RunId) -> None:
         )
 
 
-def _listings(
-    providers: Sequence[Provider], run_id: RunId, announced: _Announced
-) -> dict[ProviderKind, Listing]:
+def _first_contact(
+    providers: Sequence[Provider],
+    shape: ClusterShape,
+    store: RunStore,
+    stored: Stored | None,
+    *,
+    is_damaged: bool,
+) -> FirstContact | None:
+    """Find out which providers the run has used, or return None if no job lists providers."""
+    noted = noted_as_used(store.path)
+    if noted is None and not lists_providers(shape):
+        return None
+    used = set(noted or ())
+    if noted is None and (is_damaged or store.loss):
+        used = {provider.kind for provider in providers}
+    if stored is not None:
+        ordered = (entry for entry in stored.attempts if entry.lease or noted is None)
+        used |= {stored.specs[entry.spec].provider for entry in ordered}
+    return FirstContact(providers, shape.run_id, used, store.path)
+
+
+def _without_unsent_orders(stored: Stored, contact: FirstContact) -> Stored:
+    """End the attempts at unused providers, so that their tasks need no answer from there."""
+    sent = []
+    resting = [*stored.resting]
+    for entry in stored.attempts:
+        if not contact.is_unused(stored.specs[entry.spec].provider):
+            sent.append(entry)
+        elif entry.life is not None:
+            resting.append(entry)
+    return replace(stored, attempts=tuple(sent), resting=tuple(resting))
+
+
+def _answers_with_lists(
+    providers: Sequence[Provider], shape: ClusterShape, contact: FirstContact, *, are_needed: bool
+) -> dict[str, Leases | None]:
+    """Return each provider's machines as `_answers` does, but hardly wait for an unused one."""
+    used = [provider for provider in providers if not contact.is_unused(provider.kind)]
+    try:
+        answers = _answers(used, shape.run_id, are_needed=are_needed)
+    except StartFailed as failed:
+        if not shape.groups:
+            raise
+        raise StartFailed(f"{failed}\n{MAY_HAVE_TASKS}") from failed
+    if are_needed:
+        contact.await_one_for_each_group(shape, LISTING_TIMEOUT)
+    return answers | contact.answers()
+
+
+def _answers(
+    providers: Sequence[Provider], run_id: RunId, *, are_needed: bool
+) -> dict[str, Leases | None]:
     """Ask all providers, in parallel, which machines they have for the run.
 
-    If a provider fails to answer, only log a warning.  But raise StartFailed if no state file has
-    `announced` any attempts, because nothing else then prevents creating the same machines twice.
+    If a provider fails to answer, only log a warning.  But raise StartFailed if the answers
+    `are_needed`: without stored attempts, nothing else prevents creating the same machines twice.
     """
-    are_needed = not announced
     timeout = LISTING_TIMEOUT if are_needed else SHORT_TIMEOUT
-    answers = [begin_listing(provider, run_id, timeout) for provider in providers]
-    listings = {}
-    for provider, answer in zip(providers, answers, strict=True):
+    awaited = {provider.kind: begin_listing(provider, run_id, timeout) for provider in providers}
+    answers: dict[str, Leases | None] = {}
+    for name, answer in awaited.items():
         try:
-            leases = answer()
+            answers[name] = answer()
         except StartFailed as failed:
             if are_needed:
                 raise
-            leases = None
+            answers[name] = None
             logger.warning("{}; each of its known machines is looked for directly", failed)
-        listings[ProviderKind(provider.kind)] = Listing(
-            leases,
-            unattended_of(provider),
-            partial(ends_after, provider),
-            finishes_jobs(provider),
-            _noted_turns(provider, announced),
-        )
-    return listings
+    return answers
+
+
+def _listing(provider: Provider, leases: Leases | None, announced: _Announced) -> Listing:
+    return Listing(
+        leases,
+        unattended_of(provider),
+        partial(ends_after, provider),
+        finishes_jobs(provider),
+        _noted_turns(provider, announced),
+    )
 
 
 def _noted_turns(provider: Provider, announced: _Announced) -> tuple[Turn, ...]:

@@ -62,7 +62,7 @@ def name_of(target: NotifyTarget, file: LoadedShape) -> str:
 def masking(file: LoadedShape) -> Callable[[str], str]:
     """Return a function that masks the shape file's secrets and webhook URLs in a text."""
     secrets: list[str] = []
-    for group in file.shape.groups:
+    for group in file.shape.on_each_provider():
         with suppress(ReferenceUnresolved):  # Then no node has got them from this process.
             env = secret_references.resolve_env(group.boot.env, group.boot.env_file)
             secrets += secrets_of(group.boot, env)

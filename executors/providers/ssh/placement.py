@@ -428,7 +428,7 @@ class Placement:
         if self._placed.get(node, (identity,))[0] != identity:
             return False  # An older attempt, beside the node's present one.
         self._placed.pop(node, None)
-        if was_ready or not self._needs_slot(node):
+        if was_ready or not (self._needs_slot(node) or self._has_other_providers(node)):
             self._failed.pop(node, None)
             self._unfit.pop(node, None)
         elif was_ready is not None:
@@ -439,6 +439,11 @@ class Placement:
         await self._keep(host, next_of(directory), host.directories[directory], takes=directory)
         failures = len(self._failed.get(node, {}).get(name, ()))
         return not failures or failures % STARTS_MAX > 0
+
+    def _has_other_providers(self, node: LogicalNodeId) -> bool:
+        """Return whether the node's job lists providers, so it may return without a kept slot."""
+        groups = self.demand.groups() if self.demand else ()
+        return sum(group.group_id == group_of(node) for group in groups) > 1
 
     def _needs_slot(self, node: LogicalNodeId) -> bool:
         return self.demand is not None and self.demand.needs_slot(node, self._kind)
