@@ -20,7 +20,7 @@ from cluster_reconciler.actors.resume.progress import Inform, Progress, project_
 from cluster_reconciler.actors.resume.refusals import refuse_without_inputs
 from cluster_reconciler.actors.resume.returning_rows import returning_to
 from cluster_reconciler.actors.resume.state_file import stored_in, write_store
-from cluster_reconciler.actors.runtime.monitors.images import move_pin
+from cluster_reconciler.actors.runtime.monitors.images import GroupAt, move_pin
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.executors.images import ImageId
 from cluster_reconciler.messages import ClusterShape
@@ -113,11 +113,12 @@ def _renew_images(folder: RunFolder, progress: Progress) -> None:
     """Let stale jobs run on their tag's present image, and not on that of the run's start."""
     assessment = progress.assessment
     stale = {task[0] for task, verdict in assessment.verdicts.items() if type(verdict) is Stale}
-    for group in progress.shape.groups:
+    for group in progress.shape.on_each_provider():
         if group.group_id in stale:
             tag = assessment.groups[group.group_id].tags.get(group.provider)
             if tag and tag.image_id:
-                move_pin(folder.store, group.group_id, ImageId(tag.image_id))
+                at = GroupAt(group.group_id, group.provider)
+                move_pin(folder.store, at, ImageId(tag.image_id))
 
 
 def _add_records(records: list[JobRecord], start: StartRecord, homes: dict[str, str]) -> None:

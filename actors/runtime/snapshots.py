@@ -252,7 +252,7 @@ def edits(
     begun = (status.node for status in statuses if status.node in now.nodes)
     done = {name for name in begun if life_of(now.nodes[name]).is_done}
     unfinished = (status for status in statuses if status.node not in done)
-    for group, rebuilt in images.rebuilt(latest, unfinished).items():
+    for (group, _), rebuilt in images.rebuilt(latest, unfinished).items():
         edit = by_group.get(group, Edit([], False))
         old = dict.fromkeys([*edit.nodes, *rebuilt.nodes])
         by_group[group] = replace(edit, nodes=[*old], image=rebuilt.image.name)

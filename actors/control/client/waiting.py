@@ -39,6 +39,7 @@ from cluster_reconciler.actors.logs.segments import Cursor
 from cluster_reconciler.executors.durations import checked_timeout, duration
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import ClusterShape
+from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.boot import time_to_get_ready, time_to_verify
 from cluster_reconciler.messages.codes import AT_SCHEDULER, CORDONED, FOR_CAPACITY, Step, WaitKind
 
@@ -255,7 +256,9 @@ def wait_after(
         events = run.report_events(news)
         crash = trials.why_failed(status, events) if until_healthy else None
         why = why or crash
-        for event in events:
+        with_lists = {group.group for group in status.groups if group.providers}
+        # Another provider may serve a job with a list.  If none can, the run has stalled.
+        for event in (e for e in events if group_of(e.node or "") not in with_lists):
             # A job has its own count of tries, and may wait for the machine of another.
             if event.node not in jobs or (event.kind != "failed" and not is_under_way(status)):
                 why = why or failures.why_give_up(event)

@@ -53,9 +53,8 @@ VERSION = 5
 """The latest format version of `run.json`.
 
 Version 2 wraps the record so that release 0.2.0 leaves the run alone; see `_with_placeholder`.
-Version 5 has a job that lists providers, of which older releases would see only the first.
 Version 3 adds `finishes_jobs`, which older releases must not ignore, since they would stop running
-jobs.
+jobs.  Version 5 has a job that lists providers, of which older releases would see only the first.
 """
 ENDED_RUNS = "ended-runs"
 """The name of the archive folder, next to `runs`, to which a run moves when it ends."""

@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 from msgspec import Struct
@@ -21,8 +22,20 @@ from cluster_reconciler.executors.images import IMAGE, Image, ImageId
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.executors.providers.digest import digest_of
-from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeGroupId
+from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeGroupId, RunNodeGroupSpec
 from cluster_reconciler.messages.spec_changes import command_of
+
+
+class GroupAt(NamedTuple):
+    """A group on one of its providers.  Each has a pin, since their images may differ."""
+
+    group: NodeGroupId
+    provider: str
+
+    @property
+    def key(self) -> str:
+        """Return the pin's key if the job lists providers.  Otherwise that is the group's name."""
+        return f"{self.group} on {self.provider}"
 
 
 class _Pin(Struct, frozen=True):
@@ -42,7 +55,7 @@ class Rebuilt(Struct, frozen=True):
 
 class Images:
     """Keeps each group on the container image that it started with, even if the image's tag is
-    rebuilt.  Implements `ImagePins`.
+    rebuilt.
     """
 
     def __init__(
@@ -57,8 +70,8 @@ class Images:
         self._shape, self._file = shape, file
         self._lock = threading.RLock()
         self._pins = _read_pins(file) if file is not None and self._providers else {}
-        for provider in self._providers.values():
-            provider.pin_images_in(self)
+        for name, provider in self._providers.items():
+            provider.pin_images_in(_PinsAt(self, name))
 
     def covers(self, node: LogicalNodeId) -> bool:
         """Return whether the node uses its group's image, and has not kept an earlier `image`."""
@@ -68,7 +81,7 @@ class Images:
         return own is None or own.shape.image == images[own.group_id]
 
     def choose(
-        self, group: NodeGroupId, latest: ImageId, is_there: Callable[[ImageId], bool]
+        self, group: GroupAt, latest: ImageId, is_there: Callable[[ImageId], bool]
     ) -> ImageId:
         """Return the container image that the group is pinned to.
 
@@ -80,35 +93,37 @@ class Images:
                 self._pin(group, latest)
         if began is None or began == latest or is_there(began):
             return began or latest
-        logger.warning("{}: the image that it began with was removed; it gets the latest", group)
+        logger.warning(
+            "{}: the image that it began with was removed; it gets the latest", group.group
+        )
         self._pin(group, latest)
         return latest
 
-    def adopt(self, group: NodeGroupId, used: ImageId) -> None:
+    def adopt(self, group: GroupAt, used: ImageId) -> None:
         """Pin the group to the container image `used`, because one of its existing containers runs
         that image.
 
         Do nothing if the group is already pinned to an image.
         """
         with self._lock:
-            if group not in self._pins:
+            if self._key_of(group) not in self._pins:
                 self._pin(group, used)
 
-    def latest(self, groups: Collection[str] | None = None) -> dict[NodeGroupId, Image]:
+    def latest(self, groups: Collection[str] | None = None) -> dict[GroupAt, Image]:
         """Return the newest build of each group's container image, where that is known."""
         images = {}
-        for group in self._shape().groups:
+        for group in self._shape().on_each_provider():
             if not group.is_used or (groups is not None and group.group_id not in groups):
                 continue
             provider = self._providers.get(group.provider)
             image = provider.image_of(group) if provider else None
             if image:
-                images[group.group_id] = image
+                images[GroupAt(group.group_id, group.provider)] = image
         return images
 
     def rebuilt(
-        self, latest: dict[NodeGroupId, Image], nodes: Iterable[NodeStatus]
-    ) -> dict[NodeGroupId, Rebuilt]:
+        self, latest: dict[GroupAt, Image], nodes: Iterable[NodeStatus]
+    ) -> dict[GroupAt, Rebuilt]:
         """Find the groups whose container image has been rebuilt, and their nodes that still run an
         older build.
 
@@ -138,29 +153,57 @@ class Images:
                 self._pin(group, began)
             raise
 
-    def _pinned(self, group: NodeGroupId) -> ImageId | None:
-        pin = self._pins.get(group)
-        return pin.image if pin and pin.command == self._command_of(group) else None
+    def _pinned(self, at: GroupAt) -> ImageId | None:
+        # Either key counts, so that a pin outlasts an edit between one provider and a list.
+        pins = filter(None, map(self._pins.get, (at.key, at.group)))
+        return next((pin.image for pin in pins if pin.command == self._command_of(at)), None)
 
-    def _command_of(self, group: NodeGroupId) -> str:
+    def _spec_of(self, at: GroupAt) -> RunNodeGroupSpec | None:
+        return next((spec for spec in self._shape().groups if spec.group_id == at.group), None)
+
+    def _key_of(self, at: GroupAt) -> str:
+        spec = self._spec_of(at)
+        has_list = spec is not None and bool(spec.providers)
+        return at.key if has_list or at.key in self._pins else at.group
+
+    def _command_of(self, at: GroupAt) -> str:
         """Return a hash of the command that the group runs.
 
         Return "" if the group does not exist, or is a simple service with no `boot.lifecycle`
         settings.
         """
-        for spec in self._shape().groups:
-            if spec.group_id == group and spec.boot.lifecycle is not None:
-                return digest_of(command_of(spec))
-        return ""
+        spec = self._spec_of(at)
+        if spec is None or spec.boot.lifecycle is None:
+            return ""
+        return digest_of(command_of(spec.on(at.provider)))
 
-    def _pin(self, group: NodeGroupId, image: ImageId) -> None:
+    def _pin(self, at: GroupAt, image: ImageId) -> None:
         with self._lock:
-            pin = _Pin(image, self._command_of(group))
-            if not pin.command or self._pins.get(group) == pin:
+            key = self._key_of(at)
+            pin = _Pin(image, self._command_of(at))
+            if not pin.command or self._pins.get(key) == pin:
                 return
-            self._pins[group] = pin
+            self._pins[key] = pin
             if self._file is not None:
-                _write_pins(self._file, self._pins, group)
+                _write_pins(self._file, self._pins, at.group)
+
+
+class _PinsAt(Struct, frozen=True):
+    """Implements `ImagePins` for one provider."""
+
+    images: Images
+    provider: str
+
+    def covers(self, node: LogicalNodeId) -> bool:
+        return self.images.covers(node)
+
+    def choose(
+        self, group: NodeGroupId, latest: ImageId, is_there: Callable[[ImageId], bool]
+    ) -> ImageId:
+        return self.images.choose(GroupAt(group, self.provider), latest, is_there)
+
+    def adopt(self, group: NodeGroupId, used: ImageId) -> None:
+        self.images.adopt(GroupAt(group, self.provider), used)
 
 
 def pins_file(store: Path) -> Path:
@@ -168,21 +211,22 @@ def pins_file(store: Path) -> Path:
     return Path(f"{store}.code", "images.json")
 
 
-def move_pin(store: Path, group: NodeGroupId, image: ImageId) -> None:
+def move_pin(store: Path, at: GroupAt, image: ImageId) -> None:
     """Give a group's next containers another image, before a reconciler takes over its run."""
     pins = _read_pins(pins_file(store))
-    if group in pins:
-        pins[group] = _Pin(image, pins[group].command)
-        _write_pins(pins_file(store), pins, group)
+    key = at.key if at.key in pins else at.group
+    if key in pins:
+        pins[key] = _Pin(image, pins[key].command)
+        _write_pins(pins_file(store), pins, at.group)
 
 
-def _read_pins(file: Path) -> dict[NodeGroupId, _Pin]:
+def _read_pins(file: Path) -> dict[str, _Pin]:
     with suppress(OSError, msgspec.DecodeError):  # Then `adopt` finds them again.
-        return msgspec.json.decode(file.read_bytes(), type=dict[NodeGroupId, _Pin])
+        return msgspec.json.decode(file.read_bytes(), type=dict[str, _Pin])
     return {}
 
 
-def _write_pins(file: Path, pins: dict[NodeGroupId, _Pin], changed: NodeGroupId) -> None:
+def _write_pins(file: Path, pins: dict[str, _Pin], changed: NodeGroupId) -> None:
     try:
         file.parent.mkdir(0o700, exist_ok=True)
         new = file.with_suffix(".new")
@@ -193,15 +237,16 @@ def _write_pins(file: Path, pins: dict[NodeGroupId, _Pin], changed: NodeGroupId)
 
 
 def _rebuilt(
-    latest: Mapping[NodeGroupId, Image],
-    pinned: Mapping[NodeGroupId, ImageId | None],
+    latest: Mapping[GroupAt, Image],
+    pinned: Mapping[GroupAt, ImageId | None],
     nodes: Iterable[NodeStatus],
-) -> dict[NodeGroupId, Rebuilt]:
+) -> dict[GroupAt, Rebuilt]:
     by_group = {group: Rebuilt(image, []) for group, image in latest.items()}
     for node in nodes:
-        if node.desired and (entry := by_group.get(node.group)):
+        at = GroupAt(node.group, node.provider)
+        if node.desired and (entry := by_group.get(at)):
             # A job that has failed has no container any more.
-            had = pinned[node.group] if node.result == "failed" else None
+            had = pinned[at] if node.result == "failed" else None
             if node.details.get(IMAGE, had) not in {None, entry.image.id}:
                 entry.nodes.append(node.node)
     return {

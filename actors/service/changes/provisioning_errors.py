@@ -9,13 +9,21 @@ from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.system.text import listed, one_line
+from cluster_reconciler.decider.state import Availability
 from cluster_reconciler.messages import NodeGroupId, NodeIntent, NodeStage, Step, WaitKind
+from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.codes import FOR_CAPACITY
 
 GRACE_S = 2.0
 """The seconds to wait after a node is refused a machine before deciding whether to end the run, in
 case other nodes get one.
 """
 LOOK_S = 0.5
+
+
+_Entry = tuple[int, NodeGroupId, str]
+"""One provider in a job's list: the shape's generation, the job and the provider."""
+_SET_ASIDE = {Availability.FAILING, Availability.BUDGET_SPENT}
 
 
 class _ProvisioningError(Struct, frozen=True):
@@ -41,6 +49,8 @@ class ProvisioningErrors:
         """The reason why the run must end, or None if it can continue."""
         self._errors: dict[str, _ProvisioningError] = {}
         self._reported: set[str] = set()
+        self._refusing: set[_Entry] = set()
+        """The entries that have refused a task, which may have moved on since."""
         self._next_look = 0.0
         self._judged_at = 0.0
 
@@ -92,8 +102,10 @@ class ProvisioningErrors:
             return
         self._next_look, before = monotonic() + LOOK_S, self._errors.copy()
         status = cluster.status(details=False)
+        self._note_refusing_entries(status)
         blocked = self._blocked(status)
-        for name in before.keys() - blocked.keys():
+        # The next provider's refusal is no new event if it has the same words.
+        for name in before.keys() - blocked.keys() - _seeking_in_lists(status):
             if self._errors[name] is before[name]:
                 del self._errors[name]
         self._reported &= {error.cause for error in blocked.values()}
@@ -113,7 +125,34 @@ class ProvisioningErrors:
             self._reported |= {error.cause for error in news.values()}
             warn(f"{_why(news)}; the run goes on, and keeps asking")
 
+    def _note_refusing_entries(self, status: ClusterStatus) -> None:
+        failing = self._failing(status)
+        others = set()
+        refusing_now = set()
+        for node in status.nodes if status.entries else ():
+            entry = status.generation, node.group, node.provider
+            if node.node in failing and _is_of_attempt(failing[node.node], node):
+                refusing_now.add(entry)
+            elif _has_machine(node) or node.wait_kind in FOR_CAPACITY:
+                others.add(entry)
+        self._refusing = (self._refusing - others) | refusing_now
+
     def _blocked(self, status: ClusterStatus) -> dict[str, _ProvisioningError]:
+        """Return the errors of the nodes that no other provider may serve."""
+        served = self._served_lists(status)
+        failing = self._failing(status)
+        return {name: error for name, error in failing.items() if group_of(name) not in served}
+
+    def _served_lists(self, status: ClusterStatus) -> set[NodeGroupId]:
+        """Return the jobs that list a provider which has not refused them, and is not set aside."""
+        return {
+            entry.group
+            for entry in status.entries
+            if (status.generation, entry.group, entry.provider) not in self._refusing
+            and entry.state not in _SET_ASIDE
+        }
+
+    def _failing(self, status: ClusterStatus) -> dict[str, _ProvisioningError]:
         errors = self._errors.copy()
         blocked: dict[str, _ProvisioningError] = {}
         for node in status.nodes if errors else ():
@@ -127,6 +166,19 @@ class ProvisioningErrors:
             if node.attempt == error.attempt or status.generation == error.generation:
                 blocked[node.node] = error
         return blocked
+
+
+def _seeking_in_lists(status: ClusterStatus) -> set[str]:
+    """Return the tasks that list providers, and still need a machine."""
+    jobs = {entry.group for entry in status.entries}
+    tasks = (node for node in status.nodes if node.group in jobs and node.desired)
+    return {task.node for task in tasks if not (task.result or _has_machine(task))}
+
+
+def _is_of_attempt(error: _ProvisioningError, node: NodeStatus) -> bool:
+    """Return whether the error is from the task's present provider, not from one it has left."""
+    has_recurred = node.last_error_attempt == node.attempt and node.last_error == error.cause
+    return node.attempt == error.attempt or has_recurred
 
 
 def _why(blocked: dict[str, _ProvisioningError]) -> str:

@@ -72,7 +72,8 @@ def bills(ends: Sequence[MachineEnd], spend: SpendView | None = None) -> Iterato
 def remedy(cases: Sequence[Case], *, finishes: bool, other_host: str) -> str:
     """Return what to set in order to leave sooner, or "" if waiting a little is all that helps.
 
-    `finishes` says that "finish" is set.  `other_host` says how to move the reconciler.
+    `finishes` says that "finish" is set, or would not help.  `other_host` says how to move the
+    reconciler.
     """
     late = [case for case in cases if case.outlook.safe > Safe.SOON and not case.terms.is_here]
     if not late:

@@ -54,3 +54,19 @@ def test_a_controller_gets_the_provider_of_up_and_run_and_keeps_it_for_apply(lap
     assert laptop.outputs("where") == {"t-0": "lab ready", "t-1": "lab ready"}
     assert "fault" not in laptop("results").said
     assert "ready" in laptop("run", "-H", "h0", "--provider", "lab", "cat", "prepared").stdout
+
+
+@pytest.mark.proof
+def test_a_controller_runs_a_list_with_the_secrets_of_each_entry(laptop):
+    entries = 'provider = [{ name = "process", parallel = 1 }, "lab"]'
+    text = 'controller = "h0"' + SWEEP % 'kind = "process"' + entries
+    laptop.env["LAB_TOKEN"] = SECRET
+    laptop.write("cluster.toml", text)
+
+    laptop("up", "-d", "--keep")
+    laptop("wait")
+    logs = laptop("logs", "t-1").said
+    laptop("down")
+
+    assert laptop.outputs("where") == {"t-0": "laptop", "t-1": "lab ready"}
+    assert SECRET not in logs

@@ -4,6 +4,7 @@ from datetime import timedelta
 
 import pytest
 
+from cluster_reconciler import ClusterShape
 from cluster_reconciler.actors import DrainIncomplete, EventKind
 from cluster_reconciler.actors.runtime.monitors.leases import LeaseCheck, MissingLeases
 from cluster_reconciler.actors.runtime.takeover.leases import take_over
@@ -172,5 +173,5 @@ def test_the_old_machine_of_an_unused_provider_is_destroyed_only_on_request(recl
     provider = MemoryProvider()
     make(provider, 1)
 
-    with take_over([provider], 7, reclaim=reclaim, standby=["memory"]).locks:
+    with take_over([provider], ClusterShape(7), reclaim=reclaim, standby=["memory"]).locks:
         assert len(provider.list_leases(7)) == left

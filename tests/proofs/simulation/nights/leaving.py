@@ -15,7 +15,10 @@ from tests.proofs.simulation.stored import UNATTENDED
 def checked_answer(world):
     """Ask before the absence in the block, and compare afterwards."""
     nodes, began = dict(world.cluster.state.nodes), world.now
-    terms = {group.group_id: _terms(world, group) for group in world.cluster.desired.groups}
+    terms = {
+        group.group_id: dict.fromkeys(group.provider_names, _terms(world, group))
+        for group in world.cluster.desired.groups
+    }
     asked = [
         (identity, nodes[name], case.outlook, _command(world, identity))
         for case in cases_of(world.cluster.status().nodes, terms, nodes)

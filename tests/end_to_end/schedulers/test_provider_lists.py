@@ -1,0 +1,120 @@
+"""Jobs that list real providers of different kinds, some of which are off."""
+
+import socket
+from pathlib import Path
+
+import pytest
+
+from tests.kits.docker.engines import IMAGE, own_engine
+from tests.kits.schedulers import kubernetes_cluster
+from tests.kits.ssh.hosts import QUICK, Lab
+from tests.kits.waiting import until
+
+pytestmark = [pytest.mark.server, pytest.mark.proof, pytest.mark.timeout(400)]
+
+PIPELINE = """
+[groups.before]
+command = "echo data >made"
+restart = "never"
+outputs = ["made"]
+[groups.last]
+after = ["t"]
+command = "cat outputs/t-*/result >all"
+restart = "never"
+outputs = ["all"]
+[groups.t]
+after = ["before"]
+command = "sleep 5; echo $PLACE $(cat outputs/before-0/made) >result"
+restart = "never"
+outputs = ["result"]
+"""
+SSH = 'kind = "ssh"\nhosts = ["h0"]\nssh_config = "lab/config"\nstate_dir = "~/n"'
+
+
+def write(groups, count, **tables):
+    entries = ", ".join(f'{{ name = "{name}", parallel = 1 }}' for name in tables)
+    text = f'name = "job"\n{groups}count = {count}\nprovider = [{entries}]\n'
+    for name, table in tables.items():
+        text += f'[providers.{name}]\n{table}\nenv.PLACE = "{name}"\n'
+    Path("cluster.toml").write_text(text)
+
+
+def docker(host):
+    return f'kind = "docker"\nimage = "{IMAGE}"\nnetwork = "host"\nhost = "{host}"'
+
+
+def await_running(user, provider):
+    def states():
+        return [(node["provider"], node["state"]) for node in user.json("status")["nodes"]]
+
+    until(lambda: (provider, "running") in states(), states)
+
+
+@pytest.fixture
+def host(user, monkeypatch):
+    monkeypatch.setenv("SSH_AUTH_SOCK", "")
+    with Lab(user.folder / "lab", QUICK) as lab:
+        yield lab.host()
+
+
+def test_steps_pass_their_files_through_four_kinds_and_a_kill(
+    user, host, slurm, kubernetes, monkeypatch
+):
+    monkeypatch.setenv("PATH", str(slurm.clients), prepend=":")
+    with own_engine() as engine:
+        pods = f'kind = "kubernetes"\nimage = "{kubernetes_cluster.IMAGE}"'
+        write(PIPELINE, 4, lab=SSH, box=docker(engine.host), pods=pods, hpc='kind = "slurm"')
+        user("up -d -y")
+        await_running(user, "box")
+
+        user.kill()
+        user("up -d -y")
+        user("wait")
+
+        lines = Path("outputs/last-0/all").read_text().splitlines()
+        assert lines == ["lab data", "box data", "pods data", "hpc data"]
+        until(lambda: not engine.containers())
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+@pytest.mark.parametrize("verbs", [("up -d", "wait"), ("down",)])
+def test_providers_that_are_off_hold_up_neither_a_takeover_nor_down(user, hangs, verbs):
+    with socket.socket() as silent:
+        silent.bind(("127.0.0.1", 0))
+        if hangs:
+            silent.listen(100)
+        port = silent.getsockname()[1]
+        Path("lab").mkdir()
+        Path("lab/config").write_text(f"Host h0\nHostName 127.0.0.1\nPort {port}\n")
+        hpc = 'kind = "slurm"\nlogin = "h0"\nssh_config = "lab/config"'
+        box = docker(f"tcp://127.0.0.1:{port}")
+        write(PIPELINE, 4, lab=SSH, box=box, hpc=hpc, here='kind = "process"')
+        user("up -d")
+        await_running(user, "here")
+
+        user.kill()
+        for verb in verbs:
+            user(verb)
+
+    assert "down" in verbs or Path("outputs/last-0/all").read_text() == "here data\n" * 4
+
+
+def test_a_checkpoint_travels_from_an_ssh_host_to_a_container(user, host):
+    job = """[groups.t]
+    command = "echo $PLACE >>ckpt; [ $PLACE = box ] || sleep 300; cp ckpt result"
+    restart = "on-failure"
+    checkpoints = ["ckpt"]
+    checkpoint_every = "1s"
+    outputs = ["result"]
+    """
+    with own_engine() as engine:
+        write(job, 1, lab=SSH, box=docker(engine.host))
+        user("up -d")
+        until(lambda: user.json("status")["nodes"][0]["checkpoint"])
+
+        host.power_off()
+        until(lambda: user.json("status")["silent_hosts"])
+        user("hosts gone h0")
+        user("wait")
+
+    assert Path("outputs/t-0/result").read_text() == "lab\nbox\n"
