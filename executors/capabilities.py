@@ -48,6 +48,7 @@ from cluster_reconciler.messages import (
     LogicalNodeSpec,
     RunNodeGroupSpec,
 )
+from cluster_reconciler.messages.provider_lists import Supply
 
 T = TypeVar("T")
 
@@ -99,6 +100,8 @@ class Capabilities(Struct, frozen=True):
     """Whether the provider's machines are "free", or have "known" or "unknown" prices.  A run with
     a budget cannot use a provider whose prices are unknown.
     """
+    supply: Supply = Supply.OTHER
+    """What limits the number of the provider's machines."""
     prepare_lease: (
         Callable[[AttemptIdentity, LogicalNodeSpec, float], CreateDeferred | None] | None
     ) = None
@@ -148,10 +151,12 @@ class Capabilities(Struct, frozen=True):
         """Detect a provider's capabilities.  The protocol checks are cached for each provider."""
         parts: dict[str, Any] = dict.fromkeys(_implemented_by(provider), provider)
         prices: Any = getattr(provider, "machine_prices", None)
+        supply = getattr(provider, "machine_supply", None)
         return Capabilities(
             **parts,
             boot_options=getattr(provider, "boot_options", ()),
             prices=prices if prices in ("free", "known") else "unknown",
+            supply=supply if isinstance(supply, Supply) else Supply.OTHER,
             prepare_lease=getattr(provider, "prepare_lease", None),
             shape_to_rent=getattr(provider, "shape_to_rent", None),
             first_offers=getattr(provider, "first_offers", None),

@@ -50,6 +50,7 @@ from cluster_reconciler.messages.facts import (
     SshEndpoint,
     SwactorFacts,
 )
+from cluster_reconciler.messages.group import ListedProvider
 from cluster_reconciler.messages.ids import (
     AttemptIdentity,
     BootstrapSessionId,
@@ -180,6 +181,7 @@ __all__ = [
     "LifeEnd",
     "LifeSpec",
     "Lifecycle",
+    "ListedProvider",
     "LocalEndpoint",
     "LogicalNodeId",
     "LogicalNodeSpec",

@@ -40,6 +40,7 @@ TIMES = frozenset(
         "replace_after",
         "gather_timeout",
         "min_healthy_time",
+        "wait",
     }
 )
 """The names of the configuration fields that hold durations, and also accept numbers of seconds."""
@@ -286,7 +287,7 @@ def expected_signal(text: str) -> str | None:
 
 def expected_time(field: str, value: timedelta) -> str | None:
     """Describe the field's allowed range if this duration is outside it, or else return None."""
-    if field in {"stop_time", "replace_after", "idle_timeout", "min_healthy_time"}:
+    if field in {"stop_time", "replace_after", "idle_timeout", "min_healthy_time", "wait"}:
         return None if NO_TIME <= value <= TIME_MAX else "a duration from 0 to 7 days"
     return None if NO_TIME < value <= TIME_MAX else "a duration above 0 and of at most 7 days"
 

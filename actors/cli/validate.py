@@ -44,7 +44,8 @@ def validate(options: Options, output: Output) -> int:
     read = partial(load, provider=options.provider, samples_grids=True)
     old = read(options.against) if options.against else None
     against = _report(old) if old else None
-    files = tuple(_report(read(file), old, strict=options.strict) for file in options.files)
+    loadings = {file: read(file) for file in options.files}
+    files = tuple(_report(loadings[file], old, strict=options.strict) for file in options.files)
     valid = all(report.valid for report in (*files, against) if report)
     code = DONE if valid else INVALID
     if options.json:
@@ -55,11 +56,21 @@ def validate(options: Options, output: Output) -> int:
         if not report.faults:
             run = printable(report.name or str(report.run_id))
             verdict = f"valid: run {run}, {counted(report.nodes, 'node')}"
+            verdict += _provider_lists(loadings[report.file])
             if not report.valid:
                 verdict = "not valid with --strict, because of its warnings"
             lines.append(f"{printable(report.file)}: {verdict}")
         output.data("\n".join(lines))
     return code
+
+
+def _provider_lists(loading: Loading) -> str:
+    """Return a clause for each job that lists providers, such as "; train on lab, then spot"."""
+    text = ""
+    for group in loading.loaded.shape.groups if loading.loaded else ():
+        if group.providers:
+            text += f"; {group.group_id} on {', then '.join(group.provider_names)}"
+    return printable(text)
 
 
 def _report(new: Loading, old: Loading | None = None, *, strict: bool = False) -> FileReport:

@@ -1,7 +1,7 @@
 """Starts, reattaches to and ends the background run in which an executor's calls are jobs."""
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
@@ -250,13 +250,18 @@ def rented_calls(name: str, provider: str, status: RunStatus) -> set[str | None]
     }
 
 
-def _provider_of(given: str | Mapping[str, object] | None) -> tuple[str, Mapping[str, Any]]:
+def _provider_of(given: object) -> tuple[str, Mapping[str, Any]]:
     """Return the provider's name and its table, which may come from the project's shape file."""
     if given is None:
         return DEFAULT, {}
     if isinstance(given, str):
         table = _of_project(given).get("providers", {})
         return given, table[given] if isinstance(table.get(given), dict) else {}
+    if isinstance(given, Sequence):
+        raise TypeError(
+            "provider: calls run on one provider, so name one; to use several at once, "
+            "run a script as a job, with Group(..., matrix=..., provider=[...]) or a shape file"
+        )
     if not (isinstance(given, Mapping) and given.get("kind")):
         example = '{"kind": "ssh", "hosts": ["gpu1"]}'
         raise TypeError(f"provider: expected a name, or a table with a kind, such as {example}")

@@ -6,13 +6,18 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NoReturn, cast
 
+from msgspec.structs import replace
+
 from cluster_reconciler.actors.service.project_provider import from_project
+from cluster_reconciler.actors.shapes.checks.provider_lists import SUPPLIES
 from cluster_reconciler.actors.shapes.group import as_written
+from cluster_reconciler.actors.shapes.schema.group_keys import LONG_FORMS
 from cluster_reconciler.executors.durations import FINISH
 from cluster_reconciler.executors.kinds import DEFAULT
 from cluster_reconciler.executors.matrix_files import located
-from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec
+from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec, ShapeError
 from cluster_reconciler.messages.matrix import MatrixFiles
+from cluster_reconciler.messages.provider_lists import Supply, list_conflicts
 
 PythonShape = ClusterShape | RunNodeGroupSpec | Sequence[RunNodeGroupSpec] | Mapping[str, object]
 Tables = Mapping[str, Mapping[str, object]]
@@ -49,26 +54,64 @@ def content_of(keys: dict[str, Any], provider: str, here: Path) -> str:
     groups = keys.get("groups")
     listed = groups if isinstance(groups, list) else _table(groups).values()
     tables = [_table(group) for group in listed]
-    named = {str(table.get("provider", DEFAULT)) for table in tables} - {DEFAULT}
+    given = [table.get("provider", DEFAULT) for table in tables]
+    lists = [entries for entries in given if isinstance(entries, list)]
+    named = {name for name in given if isinstance(name, str)} - {DEFAULT}
+    named.update(_name_of(entry) for entries in lists for entry in entries)
     for name in sorted({*named, provider} - {"", *_table(keys.get("providers"))}):
         for key, value in from_project(name, has_controller=False, base=here).items():
             own = keys.get(key, value)
             are_tables = isinstance(own, dict) and isinstance(value, dict)
             keys = keys | {key: value | own if are_tables else own}
-    if tables and all(map(_is_job, tables)):  # As with `run -d`.
+    providers = _table(keys.get("providers"))
+    may_finish = not any(_would_start_alone(entries, providers) for entries in lists)
+    if tables and all(map(_is_job, tables)) and may_finish:  # As with `run -d`.
         keys = {"unattended": FINISH} | keys
     return json.dumps(keys, ensure_ascii=False, default=_refuse_object)
+
+
+def _name_of(entry: object) -> str:
+    return str(_table(entry).get("name", entry))
+
+
+def _would_start_alone(entries: list[object], providers: dict[str, Any]) -> bool:
+    """Return whether `unattended = "finish"` is refused with this list of providers."""
+    is_one_name = len(entries) == 1 and isinstance(entries[0], str)
+    kinds = (str(_table(providers.get(name)).get("kind", name)) for name in map(_name_of, entries))
+    return not is_one_name and Supply.STARTING_QUEUE in map(SUPPLIES.get, kinds)
 
 
 def _group_keys(group: object, provider: str | None) -> object:
     """Return the table of a group, without the fields that the loader derives."""
     if not isinstance(group, RunNodeGroupSpec):
         return group
+    if group.providers:
+        return _keys_with_list(group)
     if provider and group.provider == DEFAULT != provider:
         raise ValueError(
             f"provider: group {group.group_id} is made for this machine already; "
             f"write Group(..., provider={provider!r})"
         )
+    return _keys_on_one_provider(group)
+
+
+def _keys_with_list(group: RunNodeGroupSpec) -> dict[str, Any]:
+    """Return the table of a job that lists providers.  Each entry has what differs there."""
+    [group] = ClusterShape(groups=[group]).typed().groups
+    # The file could not show that the group and its first entry disagree.
+    for _, cause, remedy in list_conflicts(group):
+        raise ShapeError(f"group {group.group_id!r}: {cause}; {remedy}")
+    keys = _keys_on_one_provider(replace(group, providers=()))
+    entries = []
+    for entry in group.providers:
+        there = _keys_on_one_provider(group.on(entry.provider))
+        table = {"name": entry.provider, "parallel": entry.parallel, "wait": entry.wait}
+        table |= {key: there.get(key, {}) for key in LONG_FORMS if there.get(key) != keys.get(key)}
+        entries.append(table)
+    return keys | {"provider": entries}
+
+
+def _keys_on_one_provider(group: RunNodeGroupSpec) -> dict[str, Any]:
     derived = {"run_id", "count"} if group.matrix else {"run_id"}
     keys = {key: value for key, value in _plain(group).items() if key not in derived}
     lifecycle = _table(_table(keys.get("boot")).get("lifecycle"))

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, TypeVar, Unpack
 from msgspec import Struct
 from msgspec.structs import fields, replace
 
+from cluster_reconciler.actors.shapes.checks.each_provider import CheckedOnEach
 from cluster_reconciler.actors.shapes.checks.inputs import judge_inputs, judge_requirements
 from cluster_reconciler.actors.shapes.checks.jobs import (
     judge_copies,
@@ -18,6 +19,7 @@ from cluster_reconciler.actors.shapes.checks.jobs import (
     judge_output_folders,
 )
 from cluster_reconciler.actors.shapes.checks.kind_choice import with_chosen_kinds
+from cluster_reconciler.actors.shapes.checks.provider_lists import judge_lists
 from cluster_reconciler.actors.shapes.checks.rules import judge_groups
 from cluster_reconciler.actors.shapes.checks.values import Checked
 from cluster_reconciler.actors.shapes.faults import (
@@ -31,12 +33,15 @@ from cluster_reconciler.actors.shapes.schema.group_keys import GroupKeys
 from cluster_reconciler.actors.shapes.schema.group_spec import spec_of
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.executors.kinds import BUILT_IN
+from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.kinds.key import Path
+from cluster_reconciler.executors.kinds.kind import GroupTable
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.redaction.secret_words import line_without_secrets
 from cluster_reconciler.executors.text import quoted
 from cluster_reconciler.messages import RunNodeGroupSpec
 
+_FILE = "Group"
 _Finding = TypeVar("_Finding", Fault, Caution)
 
 if TYPE_CHECKING:
@@ -70,13 +75,12 @@ else:
 def _checked_spec(name: object, keys: Mapping[str, object]) -> RunNodeGroupSpec:
     if not isinstance(name, str):
         raise TypeError(f"the first argument of Group is its name, found {name!r}")
-    document = Document("Group", folder_name="the current folder")
+    document = Document(_FILE, folder_name="the current folder")
     document.tree = as_written({"groups": {name: keys}}, (), document.positions)
-    document, checked = with_chosen_kinds(document, _judge, lambda _: ())
-    judge_output_folders(document, checked, refuses=False, is_stored=lambda: False)
-    judge_inputs(document, checked, takes_over=lambda: False)
-    judge_requirements(document, checked, is_needed=True)
-    judge_copies(document, checked, starts=False)
+    each = CheckedOnEach(document, _check)
+    document = each.document
+    judge_lists(each, is_whole=False)
+    judge_copies(document, each.first, starts=False)
     cautions = [_in_the_call(finding, name) for finding in document.cautions]
     if document.faults:
         faults = (replace(f, found=line_without_secrets(f.found, "")) for f in document.faults)
@@ -87,9 +91,20 @@ def _checked_spec(name: object, keys: Mapping[str, object]) -> RunNodeGroupSpec:
             logger.warning("{}", text)
         else:
             warnings.warn(text, stacklevel=3)
-    [group] = checked.groups.values()
-    provider = checked.providers[group.provider]
-    return spec_of(document.file, group, provider, knows_kind=provider.kind in BUILT_IN)
+    [path] = each.first.groups
+    return each.spec(path, _spec_on)
+
+
+def _spec_on(group: GroupTable, provider: ProviderEntry) -> RunNodeGroupSpec:
+    return spec_of(_FILE, group, provider, knows_kind=provider.kind in BUILT_IN)
+
+
+def _check(unchecked: Document) -> tuple[Document, Checked]:
+    document, checked = with_chosen_kinds(unchecked, _judge, lambda _: ())
+    judge_output_folders(document, checked, refuses=False, is_stored=lambda: False)
+    judge_inputs(document, checked, takes_over=lambda: False)
+    judge_requirements(document, checked, is_needed=True)
+    return document, checked
 
 
 def _judge(document: Document, checked: Checked) -> None:

@@ -74,6 +74,7 @@ class PlugInProxy:
         self._inner_kind = getattr(inner, "kind", kind)
         # Real attributes: from Python 3.12 on, `isinstance` with a protocol ignores `__getattr__`.
         self.traits, self.machine_prices = traits_of(inner), Capabilities.of(inner).prices
+        self.machine_supply = Capabilities.of(inner).supply
         protocols: list[type] = [*_PROTOCOLS]
         if self.traits:  # An older plug-in may use these names for something else.
             protocols += [Avoids, HasAccountKeys, Prepaid, Resumes]

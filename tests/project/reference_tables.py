@@ -62,6 +62,8 @@ def type_of(name, key):
     form = key.types[0]
     if key.choices:
         return codes(f'"{choice}"' for choice in key.choices)
+    if name == "provider":
+        return "string or list"
     if name == "matrix":
         return "table or list"
     if get_origin(form) is tuple:

@@ -42,7 +42,7 @@ from cluster_reconciler.messages.row_files import RowFiles, values_on_node
 if TYPE_CHECKING:
     from cluster_reconciler.executors.copied_files import Differences
 
-_DECISIVE = (
+DECISIVE = (
     "restart",
     "together",
     "command",
@@ -81,10 +81,10 @@ def judge_jobs(document: Document, checked: Checked, *, is_whole: bool) -> None:
     """
     if not any(map(_has_job_keys, checked.groups.values())):
         return
-    is_clear, had_faults = not document.has_fault_in(_DECISIVE), bool(document.faults)
+    is_clear, had_faults = not document.has_fault_in(DECISIVE), bool(document.faults)
     for path, group in checked.groups.items():
         _judge_group(document, checked, path)
-        if group.of_lifecycle("reuse"):
+        if group.of_lifecycle("reuse") and path not in checked.lists:
             _judge_reuse(document, path, group, checked.providers[group.provider].kind)
         for key, cause, remedy in _ineffective_keys(document, path, group) if is_clear else ():
             document.conflict(key_path_of(document, path, key), cause, remedy)
@@ -92,10 +92,12 @@ def judge_jobs(document: Document, checked: Checked, *, is_whole: bool) -> None:
         _judge_summary_of_step(document, checked, path)
     _judge_shared_outputs(document, checked)
     paths = {group.group_id: path for path, group in checked.groups.items()}
-    groups = [_as_it_runs(document.file, group) for group in checked.groups.values()]
+    groups = [as_it_runs(document.file, group) for group in checked.groups.values()]
     for conflict in conflicts_in(groups) if is_clear else ():
         path = paths[conflict.group]
         group, key_path = checked.groups[path], key_path_of(document, path, conflict.key)
+        if conflict.key == "parallel" and path in checked.lists:
+            continue  # It is a service or a gang, whose list is refused as a whole.
         if conflict.key == "after":
             is_own = is_whole or group.group_id in group.after
             # A circle of addresses has its fault already, as has an entry that is no text.
@@ -297,7 +299,7 @@ def _has_job_keys(group: GroupTable) -> bool:
     return bool(is_short or stays or group.boot.lifecycle or has_own or group.idle_timeout)
 
 
-def _as_it_runs(file: str, group: GroupTable) -> GroupTable:
+def as_it_runs(file: str, group: GroupTable) -> GroupTable:
     """Return the group with its shorthand settings expanded.  For example, `env` is copied to
     `boot.env`.
 

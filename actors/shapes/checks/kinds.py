@@ -5,10 +5,11 @@ using the network.
 # ruff: noqa: PLC0415  # a file pays only for the imports of its own kinds
 
 import os
+from collections.abc import Sequence
 from typing import get_origin
 
 from cluster_reconciler.actors.shapes.checks.stages import stages_of
-from cluster_reconciler.actors.shapes.checks.values import Checked
+from cluster_reconciler.actors.shapes.checks.values import Checked, ListEntry
 from cluster_reconciler.actors.shapes.schema.group_keys import GROUP_KEYS, SHORT_FORMS
 from cluster_reconciler.actors.shapes.schema.group_spec import MOUNTS, OPTIONS, long_form
 from cluster_reconciler.actors.shapes.syntax.document import Document
@@ -17,7 +18,7 @@ from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.kinds.key import Key, Path
 from cluster_reconciler.executors.kinds.kind import GroupTable, Kind, Usage
 from cluster_reconciler.executors.providers.common.options import ENABLE
-from cluster_reconciler.executors.text import nearest, quoted
+from cluster_reconciler.executors.text import nearest, printable, quoted, some
 
 _FLAG = ("--provider",)
 _OWN_KIND = 'a kind of your own is written "module:Class"'
@@ -96,25 +97,24 @@ def _judge_value(document: Document, key_path: Path, key: Key, value: object) ->
         key.check(document, key_path, value)
 
 
-def judge_kind_keys(
-    document: Document, path: Path, group: GroupTable, provider: ProviderEntry
-) -> None:
+def judge_kind_keys(document: Document, checked: Checked, path: Path) -> None:
     """Check the group's provider-specific keys, whether they are written directly, such as `gpu`,
     or nested, such as `shape.options.gpu`.
     """
+    group = checked.groups[path]
+    provider = checked.providers[group.provider]
     kind = kinds.kind_of(provider.kind)
+    entries = checked.lists[path].entries if path in checked.lists else ()
     for name in group.short:
-        if name not in GROUP_KEYS and name not in kind.group_keys:
-            hint = f"{kinds.for_kind(name)}: give the group such a provider, or remove the key"
-            if name == "workdir":
-                hint = (
-                    "only kinds process, ssh and slurm can run in your folder; write copy instead"
-                )
-            near = next((k for k in kind.group_keys if k.rstrip("s") == name.rstrip("s")), None)
-            wanted = f"a key for kind {provider.kind}"
-            remedy = None if near else hint
-            document.fault((*path, name), wanted, quoted(name), nearest=near, hint=remedy)
-    if group.replace_after is not None and provider.kind != "ssh":
+        if name in GROUP_KEYS or name in kind.group_keys:
+            continue
+        if entries:
+            hint = _where_it_belongs(name, entries, checked)
+            document.fault((*path, name), "a key that the provider knows", quoted(name), hint=hint)
+        else:
+            _report_foreign_key(document, path, name, provider)
+    has_hosts = provider.kind == "ssh" or any(entry.kind == "ssh" for entry in entries)
+    if group.replace_after is not None and not has_hosts:
         document.caution((*path, "replace_after"), "only groups on SSH hosts read this; remove it")
     for name, key in kind.group_keys.items():
         long, key_path = long_form(group, key), (*path, *key.destination)
@@ -130,6 +130,35 @@ def judge_kind_keys(
             _judge_value(document, key_path, key, long)
     kind.check_group(document, path, group, provider.settings)
     _judge_unread(document, path, group, kind)
+
+
+def _report_foreign_key(document: Document, path: Path, name: str, provider: ProviderEntry) -> None:
+    hint = f"{kinds.for_kind(name)}: give the group such a provider, or remove the key"
+    if name == "workdir":
+        hint = "only kinds process, ssh and slurm can run in your folder; write copy instead"
+    known = kinds.kind_of(provider.kind).group_keys
+    near = next((key for key in known if key.rstrip("s") == name.rstrip("s")), None)
+    wanted = f"a key for kind {provider.kind}"
+    remedy = None if near else hint
+    document.fault((*path, name), wanted, quoted(name), nearest=near, hint=remedy)
+
+
+def _where_it_belongs(key: str, entries: Sequence[ListEntry], checked: Checked) -> str:
+    """Return advice on a key of a job that some of its providers do not know."""
+    places = []
+    for entry in entries:
+        kind = kinds.kind_of(entry.kind)
+        if key not in kind.group_keys:
+            continue
+        # In a table, `hosts` defines the hosts, and most keys are arguments of a plug-in.
+        has_default = key in kind.provider_keys() and key not in kind.settings
+        if has_default and entry.name in checked.file.providers:
+            places.append(f"[providers.{entry.name}]")
+        else:
+            places.append(f'the entry {{ name = "{entry.name}", {key} = ... }}')
+    if not places:
+        return f"{kinds.for_kind(key)}: remove it"
+    return printable(f"move it to where it applies: {some(places)}")
 
 
 def _judge_unread(document: Document, path: Path, group: GroupTable, kind: Kind) -> None:

@@ -68,7 +68,7 @@ def judge(document: Document, checked: Checked) -> None:
 def judge_groups(document: Document, checked: Checked) -> None:
     """Validate the groups' own settings, skipping checks that need the rest of the shape file."""
     for path, group in checked.groups.items():
-        judge_kind_keys(document, path, group, checked.providers[group.provider])
+        judge_kind_keys(document, checked, path)
         _judge_short_forms(document, path, group)
         if isinstance(path[-1], int) and {*group.short.get("env", ())} & {"command", "count"}:
             document.caution((*path, "env"), _ENV)
@@ -282,6 +282,8 @@ def _judge_missing_budget(document: Document, checked: Checked) -> None:
             remedy = "for that, move it to the top of the file"
             document.notice(("providers", name, "budget"), f"{cause}; {remedy}")
     for path, group in checked.groups.items():
+        if path in checked.lists:  # There a missing budget is an error.
+            continue
         if group.is_used and kind_of(checked.providers[group.provider].kind).rents:
             if not document.has_fault_in(["budget"]):
                 cause = "these machines cost money, and nothing limits the bill"

@@ -9,7 +9,7 @@ import re
 from collections.abc import Collection, Mapping
 from difflib import SequenceMatcher
 
-from cluster_reconciler.actors.shapes.schema.group_keys import GROUP_KEYS
+from cluster_reconciler.actors.shapes.schema.group_keys import GROUP_KEYS, EntryKeys
 from cluster_reconciler.actors.shapes.schema.keys import ShapeFile, keys_of
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.executors import kinds
@@ -138,6 +138,12 @@ _HINTS_IN: dict[type, dict[str, str]] = {
         "a shape file does not need this key; remove it": "version type apiVersion",
     }),
     RunNodeGroupSpec: _by_word({_PROVIDER_HINT: "kind"}),
+    EntryKeys: _by_word({
+        "move it to [providers.NAME]": "kind env setup setup_time requirements",
+        "an entry calls this name": "provider",
+        "to delay this provider, write wait": "after delay timeout",
+        "to limit the tasks on this provider, write parallel": "count max limit slots",
+    }),
     RetryPolicy: _by_word({_RESTARTS: "on_events duration retries max_retries max_attempts"}),
     ReadyCheck: _by_word({
         'give the whole URL in ready.http, such as "http://localhost:8000/health"':

@@ -83,7 +83,11 @@ class GroupKeys(TypedDict, total=False):
         ),
     ]
     provider: Annotated[
-        str, Key(f"A name from [providers], or a kind.  Default: `--provider`, or else {DEFAULT}.")
+        str | Sequence[str | _Table],
+        Key(
+            "A name from [providers], or a kind.  A job may list several, in order of preference.  "
+            f"Default: `--provider`, or else {DEFAULT}."
+        ),
     ]
     shape: Annotated[DesiredNodeShape | _Table, Key("The machine that each node needs.")]
     boot: Annotated[BootSpec | _Table, Key("Further details of what runs on each node.")]
@@ -427,6 +431,29 @@ class GroupKeys(TypedDict, total=False):
     ]
 
 
+class EntryKeys(TypedDict, total=False):
+    """Declares the keys of an entry in a job's list of providers."""
+
+    name: Annotated[str, Key("A name from [providers], or a kind.")]
+    parallel: Annotated[
+        int | None,
+        Key(
+            "How many of the job's tasks this provider may hold at once.  Default: as many as fit.",
+            bounds=FROM_ONE,
+        ),
+    ]
+    wait: Annotated[
+        Duration | None,
+        Key(
+            "How long tasks must have waited for a machine before this provider is asked.",
+            expected=partial(expected_time, "wait"),
+        ),
+    ]
+
+
+ENTRY_KEYS = declared(EntryKeys)
+LONG_FORMS = "shape", "boot"
+"""The common keys of a group that an entry may replace, as it may those of its provider's kind."""
 GROUP_KEYS = declared(GroupKeys)
 SHORT_FORMS = {name: key for name, key in GROUP_KEYS.items() if key.to}
 """The group keys that are shorthand for a nested setting, such as `env` for `boot.env`."""

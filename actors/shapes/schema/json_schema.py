@@ -7,7 +7,11 @@ from typing import Any, get_args, get_origin
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.shapes.schema.group_keys import PROVIDER_DEFAULTS
+from cluster_reconciler.actors.shapes.schema.group_keys import (
+    ENTRY_KEYS,
+    LONG_FORMS,
+    PROVIDER_DEFAULTS,
+)
 from cluster_reconciler.actors.shapes.schema.keys import (
     KIND_KEY,
     OWN_KEY,
@@ -22,6 +26,7 @@ from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.kinds.key import Alternatives, Key, Keys, NumbersToo
 from cluster_reconciler.messages import RunNodeGroupSpec
 from cluster_reconciler.messages.matrix import SHARDS_MAX
+from cluster_reconciler.messages.provider_lists import LISTED_MAX
 
 Schema = dict[str, Any]
 
@@ -36,6 +41,7 @@ def json_schema() -> Schema:
     tables: Schema = {}
     top = _of_type(ShapeFile, tables)
     _add_group(tables)
+    _add_provider_list(tables)
     _add_providers(tables)
     file = tables["ShapeFile"]
     # List the types instead of using `anyOf`, for which editors do not name the faulty key.
@@ -66,6 +72,19 @@ def _add_group(tables: Schema) -> None:
             } or not key.to.startswith("boot.")
             effect = _REPLACES if is_kept and name != "copy" else _RESTARTS
             schema["description"] = f"{schema['description']}  {effect}"
+
+
+def _add_provider_list(tables: Schema) -> None:
+    of_group = tables["Group"]["properties"]
+    entry = _add_table("ListedProvider", "One of a job's providers.", ENTRY_KEYS, tables)
+    entry.update(type=["string", "object"], required=["name"])
+    entry["properties"] |= {name: of_group[name] for name in (*LONG_FORMS, *kinds.all_group_keys())}
+    of_group["provider"].update(
+        type=["string", "array"],
+        items=_reference("ListedProvider"),
+        minItems=1,
+        maxItems=LISTED_MAX,
+    )
 
 
 def _of_all_kinds(name: str, tables: Schema) -> Schema | None:

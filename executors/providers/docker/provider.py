@@ -72,6 +72,7 @@ from cluster_reconciler.messages import (
     RunNodeGroupSpec,
     SwactorId,
 )
+from cluster_reconciler.messages.provider_lists import Supply
 from cluster_reconciler.messages.shape import first_node
 
 
@@ -81,6 +82,7 @@ class DockerProvider:
     See docs/reference/machines/docker.md.
     """
 
+    machine_supply = Supply.GPUS
     machine_prices = "free"
     boot_options = ("ready.http", "stop_signal", "before_stop", "inputs")
     settle_time = timedelta(0)

@@ -95,6 +95,7 @@ from cluster_reconciler.messages import (
     SwactorId,
 )
 from cluster_reconciler.messages.addresses import LOOPBACK, is_host
+from cluster_reconciler.messages.provider_lists import Supply
 from cluster_reconciler.messages.uncoded import split_cause
 
 _OPEN_INSTANCES: set[str] = set()
@@ -111,6 +112,7 @@ class ProcessProvider:
     It implements `executors.provider.Provider`, `KeepsNodes`, `RunsLives` and `FetchesOutputs`.
     """
 
+    machine_supply = Supply.GPUS
     machine_prices = "free"
     boot_options = ("ready.http", "stop_signal", "before_stop", "inputs", "requirements")
     links_inputs = True

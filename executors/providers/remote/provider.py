@@ -79,6 +79,7 @@ from cluster_reconciler.messages import (
 )
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.pools import Place, Turn
+from cluster_reconciler.messages.provider_lists import Supply
 
 LISTING_S = 30.0
 
@@ -190,6 +191,9 @@ class MachinesProvider:
             self.machine_prices = "free"
         else:
             self.machine_prices = "known" if traits.sells else "unknown"
+        if traits.lists_ends:
+            stores_starts = traits.shared_disk is not None and checked.can.create_with_starter
+            self.machine_supply = Supply.STARTING_QUEUE if stores_starts else Supply.QUEUE
         self.reads_ended_machines = traits.shared_disk is not None
         """Whether a node's logs and result can still be read after its machine has ended, because
         they are on a shared disk.

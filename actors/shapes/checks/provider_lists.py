@@ -1,0 +1,79 @@
+"""Checks each list of providers as a whole, after its job was checked on each provider."""
+
+import os
+from functools import partial
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.shapes.checks.each_provider import CheckedOnEach
+from cluster_reconciler.actors.shapes.checks.jobs import DECISIVE, as_it_runs
+from cluster_reconciler.executors.durations import FINISH
+from cluster_reconciler.executors.kinds import kind_of
+from cluster_reconciler.executors.kinds.entry import ProviderEntry
+from cluster_reconciler.executors.kinds.key import Path, as_text
+from cluster_reconciler.executors.kinds.kind import GroupTable
+from cluster_reconciler.executors.kinds.paths import full_path
+from cluster_reconciler.messages import RunNodeGroupSpec
+from cluster_reconciler.messages.provider_lists import (
+    ProviderFacts,
+    Supply,
+    entry_conflicts,
+    list_conflicts,
+)
+
+SUPPLIES = {
+    "process": Supply.GPUS,
+    "docker": Supply.GPUS,
+    "slurm": Supply.STARTING_QUEUE,
+    "kubernetes": Supply.QUEUE,
+}
+"""The `machine_supply` of the built-in providers by kind, since loading a file makes none."""
+
+
+def judge_lists(each: CheckedOnEach, *, is_whole: bool) -> None:
+    """Report the settings that do not go with a list of providers.
+
+    Pass `is_whole=False` for a group on its own.  The rules that need its providers and the budget
+    are then left to the start of the run, as they always are for a plug-in.
+    """
+    document = each.document
+    # An invalid value is read as unset, which would give misleading errors here.
+    if document.has_fault_in([*DECISIVE, "copy", "gpu", "budget"]):
+        return
+    for path in each.first.lists:
+        if document.has_fault((*path, "provider")):
+            continue
+        group = each.spec(path, partial(_outline, document.file))
+        for key, cause, remedy in list_conflicts(group):
+            is_written = (*path, key) in document.positions
+            key_path = (*path, key if is_written else "provider")
+            if key == "workdir" and is_written:
+                document.forget(key_path)  # It is of no use to move it to a provider's table.
+            document.conflict(key_path, cause, remedy)
+        if is_whole and group.boot.is_job:
+            _judge_entries(each, path, group)
+
+
+def _outline(file: str, table: GroupTable, provider: ProviderEntry) -> RunNodeGroupSpec:
+    """Return as much of a group's spec as the rules read.  The table may have faults."""
+    keys = "copy", "workdir", "gpu"
+    options = {key: as_text(table.option(key, provider.settings) or "") for key in keys}
+    if options["copy"]:
+        options["copy"] = os.path.normpath(full_path(file, options["copy"]))
+    return replace(as_it_runs(file, table), shape=replace(table.shape, options=options))
+
+
+def _judge_entries(each: CheckedOnEach, path: Path, group: RunNodeGroupSpec) -> None:
+    file = each.first.file
+    for number, entry in enumerate(group.providers):
+        key_path = (*path, "provider", number)
+        provider = each.providers[entry.provider]
+        rents = kind_of(provider.kind).rents
+        facts = ProviderFacts(
+            supply=SUPPLIES.get(provider.kind, Supply.OTHER),
+            may_rent=rents,
+            has_prices=rents,
+            finishes_jobs=str(file.unattended) == FINISH,
+        )
+        for cause, remedy in entry_conflicts(group, entry, facts, file.budget):
+            each.document.conflict(key_path, cause, remedy)

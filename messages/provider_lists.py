@@ -1,0 +1,146 @@
+"""Says when a job cannot have its list of providers, and what to do instead."""
+
+from collections.abc import Iterator
+from enum import Enum, auto
+
+from msgspec import Struct
+from msgspec.structs import asdict
+
+from cluster_reconciler.messages.addresses import references_in
+from cluster_reconciler.messages.boot import expected_time
+from cluster_reconciler.messages.group import ListedProvider, RunNodeGroupSpec
+from cluster_reconciler.messages.lifecycle import Lifecycle
+from cluster_reconciler.messages.money import Budget
+
+LISTED_MAX = 32
+"""The most providers in one list.  A shape file is checked once for each."""
+
+_MAY_DIFFER = ("setup", "setup_time", "requirements", "requirements_digest")
+"""The fields of a `Lifecycle` that prepare a machine.  The others are read for the whole job."""
+
+
+class Supply(Enum):
+    """Says what limits the number of machines that a provider gives."""
+
+    GPUS = auto()
+    """It starts any number of nodes, unless they ask for GPUs."""
+    QUEUE = auto()
+    """It is a scheduler, which accepts requests and lets them wait."""
+    STARTING_QUEUE = auto()
+    """It is a scheduler whose jobs start by themselves if they are to finish unattended."""
+    OTHER = auto()
+
+
+class ProviderFacts(Struct, frozen=True, gc=False, kw_only=True):
+    """Holds what the rules need to know about a provider, from its kind or its capabilities."""
+
+    supply: Supply
+    may_rent: bool
+    has_prices: bool
+    finishes_jobs: bool
+
+
+def list_conflicts(group: RunNodeGroupSpec) -> Iterator[tuple[str, str, str]]:
+    """Yield the key, cause and remedy for each setting that the group's list rules out."""
+    if not group.providers:
+        return
+    for cause, remedy in _of_entries(group):
+        yield "provider", cause, remedy
+    unsupported = [found for entry in group.providers for found in _unsupported(group, entry)]
+    yield from dict.fromkeys(unsupported or _differences(group))
+
+
+def _of_entries(group: RunNodeGroupSpec) -> Iterator[tuple[str, str]]:
+    first = group.providers[0]
+    if (first.provider, first.shape, first.boot) != (group.provider, group.shape, group.boot):
+        cause = "its provider, shape and boot are not those of the first entry of providers"
+        yield cause, "make them equal, or build the group with Group(..., provider=[...])"
+    if len(group.providers) > LISTED_MAX:
+        yield f"it lists {len(group.providers)} providers", f"list at most {LISTED_MAX}"
+    if first.wait:
+        cause = f"{first.provider} comes first, so its wait would only delay the job"
+        yield cause, "remove that wait, or put another provider first"
+    seen = set()
+    for entry in group.providers:
+        name = entry.provider
+        if name in seen:
+            yield f"{name} is listed twice", "remove one entry"
+        seen.add(name)
+        if entry.parallel is not None and entry.parallel < 1:
+            yield f"the parallel of {name} is {entry.parallel}", "it must be at least 1"
+        if expected := expected_time("wait", entry.wait):
+            yield f"the wait of {name} is {entry.wait.total_seconds():g} s", f"give {expected}"
+
+
+def _unsupported(group: RunNodeGroupSpec, entry: ListedProvider) -> Iterator[tuple[str, str, str]]:
+    lifecycle = entry.boot.lifecycle or Lifecycle()
+    if group.open_matrix:
+        cause = "a job with an open matrix cannot list providers"
+        yield "open_matrix", cause, "name one provider, or use matrix and add rows with `apply`"
+    elif not lifecycle.is_job:
+        cause = "a service cannot list providers"
+        remedy = 'write one group for each provider, or make it a job with restart = "on-failure"'
+        yield "provider", cause, remedy
+    if lifecycle.together:
+        cause = "a gang cannot list providers, since its members must reach each other"
+        yield "together", cause, "name one provider, or remove together"
+    if lifecycle.reuse:
+        cause = "the tasks of a job that lists providers cannot take turns on a machine"
+        yield "reuse", cause, "remove reuse, or name one provider"
+    if entry.shape.options.get("workdir"):
+        cause = "a job that lists providers cannot have a workdir, which only one of them may see"
+        remedy = 'write copy in its place; workdir = "" in an entry undoes that of its provider'
+        yield "workdir", cause, remedy
+
+
+def _differences(group: RunNodeGroupSpec) -> Iterator[tuple[str, str, str]]:
+    first, *others = group.providers
+    settings = {entry.provider: _of_the_whole_job(entry) for entry in others}
+    for key, value in _of_the_whole_job(first).items():
+        differing = [name for name in settings if settings[name][key] != value]
+        if differing:
+            cause = f"{key} differs between {first.provider} and {differing[0]}"
+            remedy = "a task may run on either, so set it once, in the group itself"
+            yield "provider", cause, remedy
+
+
+def _of_the_whole_job(entry: ListedProvider) -> dict[str, object]:
+    """Return the settings that must be the same on all providers, by their names in messages."""
+    lifecycle = asdict(entry.boot.lifecycle or Lifecycle())
+    settings = {key: value for key, value in lifecycle.items() if key not in _MAY_DIFFER}
+    settings["copy"] = entry.shape.options.get("copy", "")
+    settings["an address in env"] = references_in(entry.boot.env)
+    return settings
+
+
+def entry_conflicts(
+    group: RunNodeGroupSpec, entry: ListedProvider, facts: ProviderFacts, budget: Budget | None
+) -> Iterator[tuple[str, str]]:
+    """Yield the cause and remedy for each rule that the entry breaks on such a provider."""
+    name = entry.provider
+    if entry.parallel is None and (why := _why_needs_parallel(group, entry, facts)):
+        yield f"{name} {why}", f'limit its tasks, as in {{ name = "{name}", parallel = 4 }}'
+    has_total = budget is not None and budget.total is not None
+    if facts.has_prices and not has_total:
+        cause = f"{name} may rent machines while you are away, and nothing limits the whole bill"
+        yield cause, "give the run a total in US dollars, as in budget = { total = 30 }"
+    if facts.supply is Supply.STARTING_QUEUE and facts.finishes_jobs:
+        cause = (
+            f'with unattended = "finish", queued jobs on {name} start by themselves, '
+            "so a task that moves to another provider could run twice"
+        )
+        yield cause, f'give unattended a time, such as "12h", or take {name} off the list'
+
+
+def _why_needs_parallel(
+    group: RunNodeGroupSpec, entry: ListedProvider, facts: ProviderFacts
+) -> str:
+    if facts.supply in {Supply.QUEUE, Supply.STARTING_QUEUE}:
+        return "is a scheduler, whose queue takes any number of tasks"
+    if facts.may_rent:
+        return "could rent a machine for every task"
+    is_never_full = facts.supply is Supply.GPUS and not entry.shape.options.get("gpu")
+    is_last = entry.provider == group.providers[-1].provider
+    if is_never_full and not is_last:
+        return "is never full without gpu, so the providers after it would get no task"
+    return ""
