@@ -78,6 +78,8 @@ def is_spared(node: ManagedNode, observed: ClusterState, desired: ExpandedShape)
     may_run = node.attach_until is not None and not steps.holds_nothing(node)
     if not (node.record.ready or may_run) or is_evicted(node, desired.shape):
         return False
+    if desired.is_unfunded(node.record.desired):
+        return False
     if _differs(node, observed, desired):
         is_limited = node.record.group_id in desired.max_unavailable
         return is_limited and not _lacks_addresses(node, desired)

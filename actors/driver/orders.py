@@ -194,11 +194,13 @@ def _with_order(
     if not order.names:
         raise ShapeError(f"nothing to {order.verb}: name a node or a group")
     shape = replace(desired.shape, code=desired.shape.code | order.code)
-    stopped, asked = set(desired.stopped), set[LogicalNodeId]()
+    stopped, asked = set(shape.stopped), set[LogicalNodeId]()
     cancelled = set(shape.cancelled)
     paused = stopped - cancelled
     for name in order.names:
         nodes = with_their_gangs(_nodes_called(name, desired), shape)
+        if order.verb in {"start", "restart"} and desired.unfunded & set(map(group_of, nodes)):
+            raise ShapeError(f"{name} needs a paid provider, and budget.total is spent; raise it")
         if order.verb == "stop":
             stopped |= nodes
         elif order.verb == "start":

@@ -77,6 +77,13 @@ def why_stopped(account: Account, now: datetime) -> str:
     return f"{spent}: stopping all nodes and fetching their outputs; raise the total to go on"
 
 
+def why_rentals_end(account: Account, now: datetime) -> str:
+    """Return the event text for a run that goes on without its paid providers."""
+    total = dollars(account.rented_up_to)
+    spent = f"about {dollars(account.spent(now))} of budget.total = {total} is spent"
+    return f"{spent}: the rentals end, and only free providers go on; raise the total to rent again"
+
+
 def why_blocked(old: ManagedNode, new: ManagedNode, cause: NodeObservation | None) -> News | None:
     """Return a BLOCKED event if the node has just failed in a way that only the user can fix, such
     as a wrong API key.  Otherwise return None.

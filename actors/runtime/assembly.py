@@ -34,7 +34,7 @@ from cluster_reconciler.actors.runtime.monitors.leases import (
 from cluster_reconciler.actors.runtime.monitors.live import RunLiveFiles
 from cluster_reconciler.actors.runtime.monitors.notices import ProviderNotices
 from cluster_reconciler.actors.runtime.monitors.provider_faults import ProviderFaults
-from cluster_reconciler.actors.runtime.monitors.spend import RunSpending
+from cluster_reconciler.actors.runtime.monitors.spend import RunSpending, paid_among
 from cluster_reconciler.actors.runtime.monitors.usage import RunUsage
 from cluster_reconciler.actors.runtime.provenance import Provenance
 from cluster_reconciler.actors.runtime.receiver import EventDelivery, Receiver
@@ -188,6 +188,7 @@ class Assembly:
             check_invariants=settings.check_invariants,
             providers=frozenset(provider.kind for provider in providers),
         )
+        self.driver.paid.update(paid_among(providers))
         self.actor = DriverActor(self._system, self.driver, self.host, self._handled, self._wall)
         self._faults = ProviderFaults(self.clock, self.host.happened)
         self._executors = Executors(
@@ -275,6 +276,7 @@ class Assembly:
             started_at=now,
             first_attempt=self._takeover.first_attempt,
             providers=[provider.kind for provider in self._providers],
+            paid=paid_among(self._providers),
             check_invariants=settings.check_invariants,
             inherited=resumed.first.inherited if resumed else None,
             host_judges=settings.host_judges,

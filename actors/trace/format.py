@@ -109,6 +109,8 @@ class TraceHeader(Struct, frozen=True, tag="header"):
     """Whether the rules of `decider/lives/rentals.py` applied, which version 0.4.0 lacked."""
     awaits_saves: bool = False
     """Whether a fetched save could excuse the preemption of a last try, unlike in version 0.6.0."""
+    paid: tuple[str, ...] = ()
+    """The providers that have said that they rent machines."""
 
 
 class OpaqueMessage(Struct, frozen=True, tag=True):

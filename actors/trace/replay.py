@@ -120,6 +120,7 @@ class Replay:
             tries_older_copies=header.tries_older_copies,
             excuses_rentals=header.excuses_rentals,
         )
+        self._driver.paid.update(header.paid)
         if header.host_judges:
             self._driver.let_host_judge()
         self._driver.renews_returning_code = header.renews_returning_code

@@ -118,6 +118,7 @@ class TraceWriter:
         started_at: the time at which the recording begins.
         first_attempt: the initial value of the counter that numbers new and replaced nodes.
         providers: the providers that a configuration may name, or None to allow any.
+        paid: the providers that say that they rent machines.
         check_invariants: whether the run's internal consistency checks are on.
         redact: called with each configuration and message; what it returns is written instead.
         inherited: the state taken over from an earlier reconciler; it is not redacted.
@@ -136,6 +137,7 @@ class TraceWriter:
         started_at: datetime,
         first_attempt: NodeAttemptId = FIRST_ATTEMPT,
         providers: Iterable[str] | None = None,
+        paid: Iterable[str] = (),
         check_invariants: bool = False,
         redact: Callable[[object], object] | None = None,
         inherited: Inherited | None = None,
@@ -175,6 +177,7 @@ class TraceWriter:
             versions=program_versions(),
             first_attempt=first_attempt,
             providers=None if providers is None else tuple(sorted(providers)),
+            paid=tuple(sorted(paid)),
             check_invariants=check_invariants,
             check_machines=True,
             host_judges=host_judges,

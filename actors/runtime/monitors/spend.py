@@ -1,6 +1,6 @@
 """Connects the providers that rent machines to the run's cost accounting."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
 
 from cluster_reconciler.actors.system.clock import Clock
@@ -40,12 +40,17 @@ def ends_after(provider: object, spec: LogicalNodeSpec) -> timedelta | None:
     return lifetime if isinstance(lifetime, timedelta) else None
 
 
+def paid_among(providers: Iterable[Provider]) -> frozenset[str]:
+    """Return the names of the providers that rent machines for money."""
+    return frozenset(by_kind(providers, lambda can: can.renting if can.is_paid else None))
+
+
 class RunSpending:
     """Lets providers query the run's budget and report prices (`executors.renting.Spending`)."""
 
     def __init__(
         self,
-        providers: Iterable[Provider],
+        providers: Sequence[Provider],
         clock: Clock,
         shape: Callable[[], ClusterShape],
         state: Callable[[], ClusterState],
@@ -53,6 +58,7 @@ class RunSpending:
     ) -> None:
         self._renting = by_kind(providers, lambda can: can.renting)
         self._clock, self._shape, self._state, self._observed = clock, shape, state, observed
+        self._paid = paid_among(providers)
         self._lag = timedelta(0)
 
     def begin(self) -> None:
@@ -93,12 +99,9 @@ class RunSpending:
 
     def share(self, spec: LogicalNodeSpec) -> float:
         """Return the hourly price that the budget allows for this node's machine."""
-        paid = {
-            kind for kind, provider in self._renting.items() if Capabilities.of(provider).is_paid
-        }
         alone = ends_after(self._renting.get(spec.provider), spec)
         spent = self._state().account.spent(self._clock.now())
-        return price_share(self._shape(), spec, paid, alone, spent)
+        return price_share(self._shape(), spec, self._paid, alone, spent)
 
     def corrects(self, identity: AttemptIdentity, observed: RateObserved) -> None:
         """Correct a machine's estimated cost with new billing data from its provider."""

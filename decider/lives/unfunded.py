@@ -1,0 +1,56 @@
+"""Decides when a run whose rentals have ended has no free work left.
+
+See "Money" in docs/design.md.
+"""
+
+from graphlib import TopologicalSorter
+
+from cluster_reconciler.decider.lives.groups import Condition, Groups
+from cluster_reconciler.decider.plan import ExpandedShape
+from cluster_reconciler.decider.state import (
+    ClusterState,
+    ManagedNode,
+    keeps_disk,
+    owes_outputs,
+    owes_result,
+)
+from cluster_reconciler.messages import NodeGroupId
+
+
+def is_out_of_work(
+    observed: ClusterState, desired: ExpandedShape, groups: Groups, *, is_margin_over: bool
+) -> bool:
+    """Return whether work is left, and all of it needs a higher `budget.total`.
+
+    Ask only when no node can take a step at once.  `is_margin_over` says that no money is left to
+    fetch outputs.
+    """
+    jobs = [job for job in desired.shape.job_groups() if job.count or job.group_id in desired.open]
+    if not jobs:
+        return bool(desired.unfunded) and not desired.nodes
+    skipped = groups.skipped(desired)
+    unfinished = {job.group_id for job in jobs if not groups.has_ended(job, desired, skipped)}
+    unfinished.update(desired.open)
+    waits = groups.waits(desired)
+    blocked: set[NodeGroupId] = set()
+    for name in TopologicalSorter(waits).static_order():
+        nodes = [observed.nodes[node_id] for node_id in groups.slotted[name]]
+        kept = sum(map(_waits_on_its_disk, nodes)) if is_margin_over else 0
+        if groups.count(name, Condition.HAS_MACHINE) > kept:
+            continue
+        follows_blocked = not blocked.isdisjoint(waits.get(name, ()))
+        is_held_by_disks = 0 < kept == len(nodes) and not _may_begin_task(name, desired, groups)
+        if name in desired.unfunded or follows_blocked or is_held_by_disks:
+            blocked.add(name)
+    return bool(unfinished) and unfinished <= blocked
+
+
+def _waits_on_its_disk(node: ManagedNode) -> bool:
+    """Return whether the job's work is on a rented disk, which only the user may give up."""
+    return keeps_disk(node) and (owes_outputs(node) or owes_result(node))
+
+
+def _may_begin_task(name: NodeGroupId, desired: ExpandedShape, groups: Groups) -> bool:
+    limit = desired.lives[name].parallel
+    has_room = limit is None or groups.count(name, Condition.HAS_SLOT) < limit
+    return has_room and groups.machines_needed(name, desired) > 0
