@@ -12,7 +12,7 @@ from cluster_reconciler.actors.control.run_dir.projects import full_name
 from cluster_reconciler.actors.reports.staleness import reason_text, verdicts_text
 from cluster_reconciler.actors.resume.advice import repeat_lines
 from cluster_reconciler.actors.resume.progress import Inform, Progress
-from cluster_reconciler.actors.resume.refusals import check_budget
+from cluster_reconciler.actors.resume.refusals import check_budget, is_total_spent
 from cluster_reconciler.actors.shapes.plans import JobPlan, PlanReport
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.start.forecast import progress_to_plan
@@ -47,6 +47,9 @@ def with_jobs(
         check_budget(loaded.shape, progress.history, mode, FLAGS)
     except BudgetUsedUp as refusal:
         inform(f"warning: the start would be refused: {refusal}")
+    else:
+        if is_total_spent(loaded.shape, progress.history):
+            inform("warning: budget.total is spent, so only the free providers would work")
     running, width = progress.to_run(mode), max(map(len, groups))
     last = {job.task: job.outcome for past in progress.history.starts for job in past.jobs.values()}
     lines = [

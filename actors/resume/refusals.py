@@ -46,15 +46,18 @@ def check_budget(shape: ClusterShape, history: History, mode: Mode, wording: Wor
 
     A shape in which a job lists providers is not refused, because it goes on with the free ones.
     """
-    total = shape.budget and shape.budget.total
-    if not (total and history.starts) or outlasts_budget(shape):
-        return
-    last = history.starts[-1].record
-    used_up = total_used_up_in(history.starts)
-    so_far = spent_in(history.starts)
-    if total <= max(so_far, used_up):
-        spent = SpendView(so_far, 0, 0, budget_total=last.budget_total)
+    if is_total_spent(shape, history) and not outlasts_budget(shape):
+        last = history.starts[-1].record
+        spent = SpendView(spent_in(history.starts), 0, 0, budget_total=last.budget_total)
         raise BudgetUsedUp(advice.budget_is_spent(spent, mode, wording))
+
+
+def is_total_spent(shape: ClusterShape, history: History) -> bool:
+    """Return whether the earlier starts have left nothing of the shape's `budget.total`."""
+    total = shape.budget and shape.budget.total
+    if not (total and history.starts):
+        return False
+    return total <= max(spent_in(history.starts), total_used_up_in(history.starts))
 
 
 def refuse_without_inputs(progress: Progress, running: Running, wording: Wording) -> None:

@@ -79,7 +79,7 @@ class Need(Struct, frozen=True):
     waiting: tuple[str, ...]
     """The names of the group's nodes that still need a machine, now or after other jobs finish."""
     listing: Listing | None = None
-    """None if the group does not list providers."""
+    """None if the group has never had a list, or if the provider has left it."""
 
     @property
     def key(self) -> Key:
@@ -106,10 +106,10 @@ class Need(Struct, frozen=True):
 
     def allows_more_than(self, old: "Need | None") -> bool:
         """Return whether an edit adds this entry to a list, or lets it rent sooner or more."""
-        if old is None:
-            return self.listing is not None
-        if self.listing is None or old.listing is None:
-            return self.listing != old.listing
+        if self.listing is None:
+            return False
+        if old is None or old.listing is None:
+            return True
         return (
             self.listing.wait < old.listing.wait
             or self.listing.parallel > old.listing.parallel
@@ -121,6 +121,8 @@ class Need(Struct, frozen=True):
         if not self.waiting:
             return False
         if old is None or old.group.shape != self.group.shape:
+            return True
+        if old.listing and not self.listing:
             return True
         if old.listing and old.listing.is_finished and self.listing:
             return not self.listing.is_finished
@@ -208,11 +210,11 @@ def needs_of(shape: ClusterShape, paid: Collection[str], known: Iterable[Known])
     """Yield what each group needs from each of the `paid` providers that it uses."""
     by_node = {str(node.spec.logical_node_id): node for node in known}
     for group in shape.groups:
-        if not any(name in paid for name in group.provider_names):
+        if not any(name in paid for name in shape.providers_so_far(group)):
             continue
-        if group.providers:
+        if shape.has_had_list(group) and not (group.pool or group.open_matrix):
             yield from _needs_of_list(shape, group, paid, by_node)
-        else:
+        elif group.provider in paid:
             yield _need_of(shape, group, by_node)
 
 
@@ -241,28 +243,34 @@ def _need_of(shape: ClusterShape, group: RunNodeGroupSpec, known: Mapping[str, K
 def _needs_of_list(
     shape: ClusterShape, group: RunNodeGroupSpec, paid: Collection[str], known: Mapping[str, Known]
 ) -> Iterator[Need]:
-    """Yield a need for each paid entry of the group's list.
+    """Yield a need for each paid entry of the group's list, and each former one with machines.
 
     Each entry may get any unfinished task: one that runs elsewhere may lose its machine, and
     `start` brings back a stopped one without a quote.
     """
     done = set[str]()
-    kept: dict[str, dict[str, float | None]] = {name: {} for name in group.provider_names}
-    for alone in group.on_each_provider():
-        for spec in shape.specs_of(alone):
+    kept: dict[str, dict[str, float | None]] = {name: {} for name in shape.providers_so_far(group)}
+    for provider, own in kept.items():
+        for spec in shape.specs_of(shape.group_on(group, provider)):
             node = known.get(spec.logical_node_id)
-            if node is None or node.spec.provider != spec.provider:
+            if node is None or node.spec.provider != provider:
                 continue
             if node.stays_done(spec):
                 done.add(spec.logical_node_id)
             elif node.keeps_machine(spec):
-                kept[spec.provider][spec.logical_node_id] = node.price
+                own[spec.logical_node_id] = node.price
     done.update(shape.cancelled)
     unfinished = [task for task in shape.tasks_of(group) if task not in done]
     tasks = unfinished or [*shape.tasks_of(group)]
-    for entry in group.providers:
-        if entry.provider in paid and tasks:
-            own = kept[entry.provider]
+    waits = {str(entry.provider): entry.wait for entry in group.providers}
+    for provider, own in kept.items():
+        if provider not in paid or not tasks:
+            continue
+        alone = shape.group_on(group, provider)
+        if provider in group.provider_names:
             waiting = tuple(task for task in tasks if task not in own)
-            listing = Listing(entry.wait, group.parallel or inf, len(tasks), not unfinished)
-            yield Need(group.on(entry.provider), tuple(own.values()), waiting, listing)
+            wait = waits.get(provider, timedelta(0))
+            listing = Listing(wait, group.parallel or inf, len(tasks), not unfinished)
+            yield Need(alone, tuple(own.values()), waiting, listing)
+        elif own:
+            yield Need(alone, tuple(own.values()), ())

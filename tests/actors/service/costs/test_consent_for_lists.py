@@ -1,0 +1,54 @@
+"""Each way to start or change a run asks before an entry of a list may rent."""
+
+import pytest
+
+from tests.kits.control.customer import JOB, shop
+
+__all__ = ["shop"]
+
+pytestmark = [pytest.mark.process, pytest.mark.proof]
+
+ENTRY = "rents once a task has waited 1h, at the prices of that time, for at most $9.00 in all"
+
+
+def write(shop, job=JOB, *, count=1, wait="1h", total=9):
+    shop.write(job, count=count, budget=f"total = {total}")
+    file = shop.user.folder / "cluster.toml"
+    entries = (
+        f'{{ name = "process", parallel = 1 }}, {{ name = "shop", wait = "{wait}", parallel = 2 }}'
+    )
+    file.write_text(file.read_text().replace('provider = "shop"', f"provider = [{entries}]"))
+
+
+def declined(shop, line):
+    code, shown = shop.asked(line, "n")
+    assert (code, shop.orders) == (2, 0)
+    return shown
+
+
+def test_a_job_that_runs_for_free_is_quoted_at_every_start_and_change(user, shop):
+    write(shop)
+    assert ENTRY in declined(shop, "up")
+    assert ENTRY in declined(shop, "up -d")
+    user("up -d --yes")
+
+    assert "up to 2 new machines" in declined(shop, "scale w=5")
+    write(shop, wait="5m")
+    assert "has waited 5m" in declined(shop, "apply")
+
+    write(shop)
+    user.kill()
+    assert ENTRY in declined(shop, "up -d")
+    user("down")
+    assert ENTRY in declined(shop, "up --resume")
+
+
+def test_a_stale_success_of_a_free_provider_is_quoted(user, shop):
+    write(shop, JOB.replace("sleep 300", "echo old"))
+    user("up")
+
+    write(shop, JOB.replace("sleep 300", "echo new"))
+
+    shown = declined(shop, "up --stale")
+    assert ENTRY in shown
+    assert "finished tasks" not in shown

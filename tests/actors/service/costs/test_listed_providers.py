@@ -1,0 +1,209 @@
+"""The quote, `offers` and `doctor` cover every entry of a list of providers."""
+
+import json
+from contextlib import contextmanager
+from datetime import timedelta
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from cluster_reconciler import load_shape
+from cluster_reconciler.actors.checks.conformance import TIME_LIMIT, prepare
+from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.prices.offers import ANSWER_TIMEOUT, providers_of
+from cluster_reconciler.actors.service.costs import quotes
+from cluster_reconciler.actors.service.costs.needs import Known
+from cluster_reconciler.decider.account import Account
+from tests.kits.cli import selling_plug_in
+from tests.kits.trace.trace_kit import run_verb
+
+SHOP = 'kind = "tests.kits.cli.selling_plug_in:Shop"'
+FREE = '{ name = "process", parallel = 1 }'
+CHEAP = '{ name = "cheap", wait = "20m", parallel = 2 }'
+"""Its first two machines cost $0.40 and $0.50 per hour."""
+DEAR = '{ name = "dear", wait = "40m", parallel = 2 }'
+"""Each of its machines costs $2 per hour."""
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    selling_plug_in.calls.clear()
+    selling_plug_in.answer.clear()
+    yield
+    selling_plug_in.answer.set()
+    assert "create" not in selling_plug_in.calls
+
+
+def sweep(*entries, group="count = 9", budget="total = 30", mood=""):
+    Path("cluster.toml").write_text(
+        f'name = "sweep"\nbudget = {{ {budget} }}\n[providers.cheap]\n{SHOP}\nmood = "{mood}"\n'
+        f'[providers.dear]\n{SHOP}\nmood = "types"\n'
+        f'[groups.w]\nprovider = [{", ".join(entries)}]\ncommand = "true"\nrestart = "never"\n{group}'
+    )
+    return load_shape("cluster.toml")
+
+
+def cheap_up_to(price):
+    return CHEAP.replace(" }", f", max_price = {price} }}")
+
+
+@contextmanager
+def shops(loaded):
+    with providers_of(loaded, ["cheap", "dear"], ANSWER_TIMEOUT) as (made, _):
+        yield [*made.values()]
+
+
+def start(loaded):
+    with shops(loaded) as providers:
+        return quotes.quote_start(loaded, providers, None, reruns=False, background=False)
+
+
+def task(loaded, index, provider, *, price=None, is_done=False):
+    spec = loaded.shape.specs_of(loaded.shape.groups[0].on(provider))[index]
+    return Known(spec, price, is_done, is_done)
+
+
+def change(old, new, *known, spent=0.0):
+    with shops(new) as providers, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(quotes, "known_in_state", lambda _: known)
+        state = SimpleNamespace(account=Account(spent))
+        cluster = SimpleNamespace(
+            shape=old.shape,
+            internals=SimpleNamespace(providers=providers, state=lambda: state),
+            status=lambda **_: SimpleNamespace(spend=SimpleNamespace(total=spent)),
+        )
+        return quotes.quote_change(cluster, old, new.shape.with_orders_of(old.shape))
+
+
+def test_the_quote_names_each_paid_entry_with_its_wait_and_its_highest_cost():
+    quote = start(sweep(FREE, cheap_up_to(0.6), DEAR))
+
+    assert quote.lines == (
+        "may rent 4 machines at a time; the run costs up to $4.90 per hour",
+        "  w on cheap: up to 2 new machines for $0.90 per hour: 1x RTX 4090",
+        "    rents once a task has waited 20m, for at most $1.20 per hour",
+        "  w on dear: up to 2 new machines for $4.00 per hour",
+        "    rents once a task has waited 40m, at the prices of that time, for at most $30.00 in all",
+        "budget: $30.00 in total; that lasts about 6h7m",
+    )
+
+
+@pytest.mark.parametrize(
+    ("group", "machines", "per_hour"), [("count = 1", 1, 2), ("count = 9\nparallel = 3", 3, 4.5)]
+)
+def test_sums_count_only_the_dearest_machines_that_the_job_can_use(group, machines, per_hour):
+    quote = start(sweep(FREE, CHEAP, DEAR, group=group))
+
+    assert (quote.machines, quote.per_hour) == (machines, per_hour)
+    assert json.loads(run_verb("offers", "--json").out)["per_hour"] == per_hour
+
+
+@pytest.mark.parametrize(
+    ("entry", "mood", "bound"), [(cheap_up_to(0.1), "", 0.2), (CHEAP, "hangs", None)]
+)
+def test_a_sold_out_or_silent_entry_needs_consent_but_refuses_no_start(
+    entry, mood, bound, monkeypatch
+):
+    monkeypatch.setattr(quotes, "ENTRY_TIMEOUT", timedelta(milliseconds=50))
+
+    quote = start(sweep(FREE, entry, mood=mood))
+
+    assert (quote.machines, quote.per_hour) == (2, bound)
+    assert "for at most $" in quote.lines[2]
+    assert quote.warnings[0].startswith("w on cheap may get no machine")
+
+
+def test_the_hourly_budget_refuses_a_start_only_if_every_entry_exceeds_it():
+    budget = "total = 30, per_hour = 0.3"
+
+    assert "one machine of w on dear costs" in start(sweep(FREE, DEAR, budget=budget)).warnings[0]
+    assert run_verb("offers").code == 0
+    with pytest.raises(RequestRefused, match="can never start"):
+        start(sweep('{ name = "cheap", parallel = 1 }', DEAR, budget=budget))
+    assert run_verb("offers").code == 1
+
+
+@pytest.mark.parametrize("is_done", [False, True])
+def test_adding_a_paid_entry_needs_consent_although_no_task_waits(is_done):
+    old = sweep(FREE, group="count = 1")
+    new = sweep(FREE, DEAR, group="count = 1")
+
+    quote = change(old, new, task(old, 0, "process", is_done=is_done))
+
+    assert (quote.machines, quote.per_hour) == (1, 2)
+    assert ("    only if finished tasks run again" in quote.lines) == is_done
+
+
+@pytest.mark.parametrize(
+    ("was", "now", "asks"),
+    [("40m", "1m", True), ("= 2", "= 3", True), ("40m", "1h", False), ("= 2", "= 1", False)],
+)
+def test_an_edit_of_a_full_entry_needs_consent_if_it_may_rent_sooner_or_more(was, now, asks):
+    old = sweep(FREE, DEAR)
+    rented = [task(old, index, "dear", price=2.0) for index in (0, 1)]
+
+    quote = change(old, sweep(FREE, DEAR.replace(was, now)), *rented)
+
+    assert bool(quote and quote.machines) == asks
+
+
+def test_raising_the_jobs_parallel_needs_consent_although_each_entry_keeps_its_own():
+    old = sweep(FREE, CHEAP, DEAR, group="count = 9\nparallel = 2")
+
+    assert change(old, sweep(FREE, CHEAP, DEAR)).machines == 4
+
+
+def test_an_edit_that_repeats_a_free_success_is_quoted():
+    old = sweep(FREE, DEAR, group="count = 2")
+    new = sweep(FREE, DEAR, group='count = 2\nenv.A = "1"')
+    success = task(old, 0, "process", is_done=True)
+
+    assert change(old, old, success) is None
+    assert change(old, new, success).machines == 2
+
+
+def test_a_machine_of_a_removed_entry_counts_while_it_works():
+    old = sweep(FREE, DEAR)
+    rented = task(old, 0, "dear", price=2.0)
+
+    assert change(old, sweep(FREE), rented) is None
+    assert change(old, sweep(FREE, CHEAP), rented).per_hour == 2.9
+
+
+def test_with_the_total_spent_only_a_higher_total_needs_consent():
+    old = sweep(FREE, CHEAP)
+
+    assert change(old, sweep(FREE, CHEAP, DEAR), spent=30).machines == 0
+    assert change(old, sweep(FREE, CHEAP, budget="total = 40"), spent=30).machines == 2
+
+
+@pytest.mark.process
+def test_offers_and_doctor_show_each_entry_and_pass_if_one_is_sold_out():
+    sweep(FREE, cheap_up_to(0.1), DEAR)
+
+    rows = json.loads(run_verb("offers", "w", "--json").out)["groups"]
+    offers = run_verb("offers")
+    doctor = run_verb("doctor")
+
+    assert [(row["group"], row["provider"], row["wait"]) for row in rows] == [
+        ("w", "process", 0),
+        ("w", "cheap", 1200),
+        ("w", "dear", 2400),
+    ]
+    assert (offers.code, doctor.code) == (0, 0)
+    assert "w: up to 2 machines from dear once a task has waited 40m, for $4.00" in offers.out
+    assert "warning  offers: w: no offer costs at most 0.1" in doctor.out
+    assert "w: 2 offers, from $1.00 an hour" in doctor.out
+
+
+def test_the_conformance_checks_use_the_settings_of_the_chosen_entry():
+    loaded = sweep(FREE, cheap_up_to(0.45), DEAR)
+
+    with pytest.raises(RequestRefused, match="choose one with --provider: cheap, dear"):
+        prepare(loaded, None, 5, [], TIME_LIMIT)
+    assert "$0.45 at most" in prepare(loaded, None, 5, [], TIME_LIMIT, entry="cheap").quote.lines[1]
+    said = run_verb("doctor", "--conformance", "--spend", "0.01", "--provider", "dear")
+    assert "too little for machines of $2.00" in said.err
