@@ -96,7 +96,7 @@ class Sources(Struct, frozen=True, kw_only=True, omit_defaults=True):
     matrix_files: MatrixFiles | None = None
     row_files: RowFiles | None = None
     elsewhere: "dict[str, Sources]" = {}
-    """The group's sources under each other provider's defaults, by the provider's name."""
+    """The group's sources under each provider's defaults, by the provider's name."""
 
     def input_files(self) -> dict[str, InputFiles]:
         """Return the files of each input, which exclude the folder that the group fetches to."""

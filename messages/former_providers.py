@@ -7,7 +7,7 @@ A shape file tells them exactly for as long as it has the provider's table.  Oth
 inferred: a setting that was alike on all providers, and changes alike on all, is the job's own.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from msgspec import Struct
@@ -30,9 +30,10 @@ class FormerProviders(Struct, frozen=True, gc=False):
     """
 
 
-def entries_of(groups: Iterable[RunNodeGroupSpec]) -> Entries:
-    """Return the settings of these groups, which have one provider each, by provider."""
-    return {g.provider: ListedProvider(g.provider, g.shape, g.boot) for g in groups}
+def entries_of(group: RunNodeGroupSpec) -> Entries:
+    """Return the group's entries by provider.  A group that names one provider has one."""
+    entries = group.providers or (ListedProvider(group.provider, group.shape, group.boot),)
+    return {entry.provider: entry for entry in entries}
 
 
 def former_after(
@@ -48,8 +49,8 @@ def former_after(
     has_had_list = bool(old.providers or new.providers or known or offered)
     if not (has_had_list and may_list(old) and may_list(new)):
         return None
-    before = entries_of(old.on_each_provider())
-    after = entries_of(new.on_each_provider())
+    before = entries_of(old)
+    after = entries_of(new)
     staying = [name for name in before if name in after]
     were = [before[name] for name in staying or before]
     are = [after[name] for name in staying or after]

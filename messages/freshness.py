@@ -359,7 +359,16 @@ class _Present(NamedTuple):
 
     def _now_for(self, old: Fingerprints) -> Fingerprints:
         """Return what a job would get now on the provider of `old`, so that a move is no change."""
-        return self.elsewhere.get(old.provider, self.now)
+        if old.provider in self.elsewhere:
+            return self.elsewhere[old.provider]
+        # The provider's table is gone.  If another entry has its old command, the job was hardly
+        # edited.  That is no proof, since a new setting of the job may equal that entry's default.
+        for provider, command in old.other_commands.items():
+            there = self.elsewhere.get(provider)
+            if there and there.command == command:
+                settings = there.settings and replace(there.settings, pod_template=None)
+                return replace(there, command=None, settings=settings)
+        return self.now
 
     def compare(self, made: MadeFrom) -> Done | Stale:
         """Compare a job's recorded code, data and earlier steps (`made`) with the present ones."""

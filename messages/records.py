@@ -110,6 +110,8 @@ class Fingerprints(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fal
     """
     software: str = ""
     """The `JobRecord.software` of the try.  Only the entries of a `checkpoint` store it."""
+    other_commands: dict[str, str] = {}
+    """What `command` would have been on each other provider in the job's list."""
 
     @property
     def any_code(self) -> str | None:

@@ -30,6 +30,14 @@ LINE_START = b'{"version":'
 _ID = re.compile(r"\w[\w-]{0,99}", re.ASCII)
 
 
+class EntryRecord(Struct, frozen=True, omit_defaults=True):
+    """Those fields of a `GroupRecord` that may differ between the providers in a job's list."""
+
+    command: str
+    env_file: tuple[str, ...] = ()
+    env_names: tuple[str, ...] = ()
+
+
 class GroupRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The latest settings of a group of jobs.  Paths inside the project's folder are relative."""
 
@@ -64,6 +72,10 @@ class GroupRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     arguments: tuple[str, ...] = ()
     """The other files and folders that it names, as far as they existed at the start."""
     row_files: RowFiles | None = None
+    entries: dict[str, EntryRecord] = {}
+    """The settings on each present provider, if the job has or has had a list of them."""
+    providers_so_far: dict[str, bool] = {}
+    """The present and former providers of such a job, each with its entry's `has_own_keys`."""
     providers: tuple[str, ...] = ()
     """The names in the job's list of providers, if it has one."""
 

@@ -3,10 +3,13 @@
 import os
 from collections.abc import Iterable, Sequence
 
-from cluster_reconciler.actors.records.format import GroupRecord
+from msgspec.structs import asdict, replace
+
+from cluster_reconciler.actors.records.format import EntryRecord, GroupRecord
 from cluster_reconciler.actors.records.homes import relative
 from cluster_reconciler.executors.made_from import Sources, sources_of, without_paths
 from cluster_reconciler.messages import ClusterShape, Lifecycle, LogicalNodeSpec, RunNodeGroupSpec
+from cluster_reconciler.messages.former_providers import entries_of
 from cluster_reconciler.messages.records import command_digest
 
 
@@ -28,6 +31,8 @@ def group_record(
     workdir = os.path.join(project, sources.workdir)
     scripts = (path for path in sources.scripts if os.path.isfile(os.path.join(workdir, path)))
     arguments = (path for path in sources.arguments if os.path.exists(os.path.join(workdir, path)))
+    has_list = shape.has_had_list(group)
+    so_far = entries_of(group) | shape.former_entries(group.group_id) if has_list else {}
     return GroupRecord(
         name=group.group_id,
         provider=group.provider,
@@ -52,7 +57,30 @@ def group_record(
         inputs=sources.inputs,
         matrix_files=sources.matrix_files,
         row_files=sources.row_files,
+        entries=_entries(group, project) if has_list else {},
+        providers_so_far={name: entry.has_own_keys for name, entry in so_far.items()},
     )
+
+
+def _entries(group: RunNodeGroupSpec, project: str) -> dict[str, EntryRecord]:
+    entries: dict[str, EntryRecord] = {}
+    for alone in group.on_each_provider():
+        own = sources_of(alone, None).relative_to(project)
+        entries[alone.provider] = EntryRecord(portable_digest(alone), own.env_file, own.env_names)
+    return entries
+
+
+def recorded_providers(
+    shape: ClusterShape, recorded: Iterable[GroupRecord]
+) -> dict[str, dict[str, bool]]:
+    """Return `providers_so_far` in the last record of each job that has or has had a list."""
+    listing = {group.group_id for group in shape.groups if group.providers}
+    last = {group.name: group for group in recorded}
+    return {
+        name: group.providers_so_far or {group.provider: False}
+        for name, group in last.items()
+        if group.providers_so_far or (name in listing and group.provider)
+    }
 
 
 def with_former_rows(shape: ClusterShape, recorded: Iterable[GroupRecord]) -> ClusterShape:
@@ -71,7 +99,7 @@ def sources_in(group: GroupRecord, project: str) -> Sources:
     """Return the locations of a recorded group's code and data, for checking whether they have
     changed.  `project` is the project's present folder.
     """
-    return Sources(
+    first = Sources(
         command=group.command or None,
         copy=group.copy,
         left_out=group.left_out,
@@ -87,4 +115,9 @@ def sources_in(group: GroupRecord, project: str) -> Sources:
         matrix_files=group.matrix_files,
         row_files=group.row_files,
         outputs_to=group.outputs_to,
-    ).under(project)
+    )
+    elsewhere = {
+        name: replace(first, **asdict(entry)).under(project)
+        for name, entry in group.entries.items()
+    }
+    return replace(first.under(project), elsewhere=elsewhere)

@@ -126,6 +126,7 @@ class JobRecords:
             env_file=given.env_file,
             inputs=given.inputs,
             provider=node.record.desired.provider,
+            other_commands=self._other_commands(node.record.desired),
             settings=_settings_at_start(node, life),
             after=self._steps_on_machine(node, before),
             checkpoint=_continued_from(before, node, life),
@@ -134,6 +135,17 @@ class JobRecords:
         if not made_from.checkpoint:  # Otherwise the file may be put back with the checkpoint.
             job = replace(job, absent_summary=absent_summary)
         self._update(job, node, account_of(node, None), is_over=False)
+
+    def _other_commands(self, spec: LogicalNodeSpec) -> dict[str, str]:
+        """Return the digest of the job's command on each other provider that it lists."""
+        group = self.desired.lives.get(spec.group_id)
+        if group is None or not self.desired.shape.has_had_list(group):
+            return {}
+        wanted = self.desired.shape.group_on(group, spec.provider)
+        if portable_digest(wanted) != portable_digest(spec):
+            return {}  # An edit has overtaken this start, so the digests are of another command.
+        others = (alone for alone in group.on_each_provider() if alone.provider != spec.provider)
+        return {alone.provider: portable_digest(alone) for alone in others}
 
     def stopped(self, node: ManagedNode, end: LifeEnd, now: datetime) -> None:
         """Take the end time and duration of a stopped job from its machine's report `end`.
@@ -526,6 +538,7 @@ def _continued_from(
         env_file=made.env_file,
         inputs=made.inputs,
         provider=made.provider,
+        other_commands=made.other_commands,
         settings=made.settings and replace(made.settings, outputs=None),
         after=made.after,
         software=before.software if before else "",

@@ -4,6 +4,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 
 from cluster_reconciler.actors.records.software import read_software
+from cluster_reconciler.actors.shapes.former_settings import specs_elsewhere
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.images import Image, RunsImages
@@ -40,8 +41,9 @@ def present_tags(
 
 
 def _groups_on_docker(loaded: LoadedShape, engines: Container[str]) -> Iterator[RunNodeGroupSpec]:
+    elsewhere = specs_elsewhere(loaded, loaded.shape)
     for group in loaded.shape.groups:
-        for spec in (*loaded.elsewhere.get(group.group_id, {}).values(), group):
+        for spec in (*elsewhere.get(group.group_id, {}).values(), *group.on_each_provider()):
             entry = loaded.providers.get(spec.provider)
             if spec.provider in engines or (entry and entry.kind == "docker"):
                 yield spec

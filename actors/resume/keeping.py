@@ -32,7 +32,7 @@ from cluster_reconciler.messages import (
 )
 from cluster_reconciler.messages.lives import Presumed
 from cluster_reconciler.messages.pools import is_job, is_pooled
-from cluster_reconciler.messages.records import JobRecord
+from cluster_reconciler.messages.records import JobRecord, command_digest
 from cluster_reconciler.messages.start_mode import Mode
 
 
@@ -98,7 +98,7 @@ def keep(facts: EarlierWork, at: datetime) -> Keeping:
     cancelled = [node for node, offer in kept.items() if offer.job.outcome == "cancelled"]
     stored = with_cancelled(stored, cancelled)
     if facts.mode in {Mode.RESUME, Mode.STALE}:  # In the other modes, an edit repeats successes.
-        stored = _with_unseen_ends(stored, specs | desired.stopped)
+        stored = _with_unseen_ends(stored, specs | desired.stopped, desired)
         stored = _with_reruns(stored, facts)
     return Keeping(stored, kept)
 
@@ -145,6 +145,11 @@ class _Ended(Struct, frozen=True):
     life: Life
     cost: float | None
 
+    @property
+    def settings(self) -> tuple[str, str]:
+        """Return a key that is equal for the jobs that share a spec in the store."""
+        return self.spec.group_id, self.spec.provider
+
 
 def _ended_jobs(
     kept: Mapping[str, OfferedJob],
@@ -155,14 +160,15 @@ def _ended_jobs(
 ) -> dict[LogicalNodeId, _Ended]:
     """Return the kept jobs that have left something, and whose node still stands for their task."""
     ended = {}
-    for node, spec in specs.items():
+    for node, wanted in specs.items():
         offer = kept.get(node)
-        if offer is None or not is_job(spec) or offer.job.values != spec.values:
+        if offer is None or not is_job(wanted) or offer.job.values != wanted.values:
             continue
         job = offer.job
+        spec = desired.on(wanted, job.ran_on)
         if job.outcome == "succeeded":
             size = desired.lives[spec.group_id].count
-            life = _success(offer, size, facts.digests, at)
+            life = _success(offer, size, _stored_command(job, spec, facts), at)
         else:
             life = _unfinished(offer, at)
         if facts.store is not StoreTrust.NEW and job.life:
@@ -174,18 +180,26 @@ def _ended_jobs(
     return ended
 
 
-def _success(
-    offer: OfferedJob, size: int, digests: Mapping[tuple[str, str], str], at: datetime
-) -> Life:
+def _stored_command(job: JobRecord, spec: LogicalNodeSpec, facts: EarlierWork) -> str:
+    """Return the store's digest for the command that has made a result, which now gets `spec`."""
+    made = job.made_from
+    is_former = spec.provider in facts.shape.former_entries(spec.group_id)
+    is_unedited = any((job.group, other) in facts.digests for other in made.other_commands.values())
+    if is_former and is_unedited:  # Its table may be gone, so only the other entries can tell.
+        return command_digest(spec.boot, spec.shape.image)
+    command = made.command or ""
+    return facts.digests.get((job.group, command), command)
+
+
+def _success(offer: OfferedJob, size: int, command: str, at: datetime) -> Life:
     job = offer.job
-    command = job.made_from.command or ""
     return replace(
         _fetched(offer),
         end=Ending(EndCause.EXIT, at, "", 0, _duration_of(job), JobResult.SUCCEEDED),
         fetch=Fetched(missing=job.missing_outputs),
         size=size,
         result=JobResult.SUCCEEDED,
-        version=Version(job.made_from.code or "", digests.get((job.group, command), command)),
+        version=Version(job.made_from.code or "", command),
     )
 
 
@@ -214,7 +228,7 @@ def _duration_of(job: JobRecord) -> timedelta | None:
 
 def _with_jobs(stored: Stored, jobs: Mapping[LogicalNodeId, _Ended]) -> Stored:
     """Return the stored state in which these jobs have ended with their group's present spec."""
-    groups = {job.spec.group_id: job.spec for job in jobs.values()}
+    groups = {job.settings: job.spec for job in jobs.values()}
     keys = {name: key for key, name in enumerate(groups, max(stored.specs, default=0) + 1)}
     specs = stored.specs | {keys[name]: shared_part(spec) for name, spec in groups.items()}
 
@@ -226,11 +240,11 @@ def _with_jobs(stored: Stored, jobs: Mapping[LogicalNodeId, _Ended]) -> Stored:
             attempts.append(entry)
             continue
         without_machine.pop(entry.node, None)
-        attempts.append(_on_its_machine(entry, stored.spec_of(entry), job, keys[job.spec.group_id]))
+        attempts.append(_on_its_machine(entry, stored.spec_of(entry), job, keys[job.settings]))
 
     resting = [entry for entry in stored.resting if entry.node not in jobs]
     for node, job in without_machine.items():
-        entry = StoredAttempt(node, job.attempt, keys[job.spec.group_id], ending=True)
+        entry = StoredAttempt(node, job.attempt, keys[job.settings], ending=True)
         resting.append(replace(entry, life=job.life, cost=job.cost, values=job.spec.values))
 
     # These jobs now have their group's latest spec, so a pin would make them look outdated.
@@ -264,7 +278,9 @@ def _on_its_machine(
     return replace(entry, life=replace(life, stands_for=job.spec), ending=True)
 
 
-def _with_unseen_ends(stored: Stored, specs: Mapping[LogicalNodeId, LogicalNodeSpec]) -> Stored:
+def _with_unseen_ends(
+    stored: Stored, specs: Mapping[LogicalNodeId, LogicalNodeSpec], desired: ExpandedShape
+) -> Stored:
     """Prepare the jobs that may have ended without a reconciler for being resumed with `specs`.
 
     A success then counts in spite of any edit, and a failure runs again.
@@ -276,6 +292,7 @@ def _with_unseen_ends(stored: Stored, specs: Mapping[LogicalNodeId, LogicalNodeS
         new = specs.get(entry.node)
         if life is None or new is None or not is_job(new) or new.values != old.values:
             return entry
+        new = desired.on(new, old.provider)
         life = replace(life, stands_for=None if new == old else new)
         return replace(entry, life=replace(life, reruns_until=END_OF_TIME if life.runs else None))
 

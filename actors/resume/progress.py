@@ -18,12 +18,13 @@ from cluster_reconciler.actors.control.run_dir.intake import (
 from cluster_reconciler.actors.control.run_dir.projects import full_name
 from cluster_reconciler.actors.control.run_dir.recorded import add_left_behind
 from cluster_reconciler.actors.records.contents import Checker
-from cluster_reconciler.actors.records.groups import with_former_rows
+from cluster_reconciler.actors.records.groups import recorded_providers, with_former_rows
 from cluster_reconciler.actors.records.homes import homes_for, homes_of, state_home
 from cluster_reconciler.actors.records.judge import FreshnessJudge, sources_by_group
 from cluster_reconciler.actors.records.reader import RecordedStart, Records, read
 from cluster_reconciler.actors.records.writer import noted_start
 from cluster_reconciler.actors.resume.history import Standing, numbered, standing_in
+from cluster_reconciler.actors.shapes.former_settings import specs_elsewhere, with_former
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.executors.kinds import DEFAULT
 from cluster_reconciler.executors.made_from import Fingerprinter
@@ -202,7 +203,10 @@ def progress_of(
 
     This can be slow, because it may read all of the jobs' input files.
     """
-    shape, history = loaded.shape, history or history_of(loaded)
+    history = history or history_of(loaded)
+    recorded = [group for start in history.starts for group in start.record.groups]
+    shape = with_former(loaded, recorded_providers(loaded.shape, recorded))
+    loaded = replace(loaded, shape=shape)
     for fault in (*history.found.faults, *results_under_old_name(loaded, history)):
         inform(f"warning: {fault}")
     before = history.starts[-1].record.default_provider if history.starts else ""
@@ -214,8 +218,7 @@ def progress_of(
     asked = tasks if mode is Mode.FAILED else ()
     standing = standing_in(history.starts, asked, past_false_starts=mode is Mode.STALE)
     records, found = standing.false_starts | standing.records, history.found
-    recorded = (group for start in history.starts for group in start.record.groups)
-    sources = sources_by_group(with_former_rows(shape, recorded), loaded.elsewhere)
+    sources = sources_by_group(with_former_rows(shape, recorded), specs_elsewhere(loaded, shape))
     with closing(Fingerprinter(inform)) as fingerprinter:
         judge = FreshnessJudge(fingerprinter, found.homes(), found.condition_of, waits=True)
         past = found.jobs_of(history.starts[-1].record.run) if history.starts else []

@@ -32,6 +32,7 @@ from cluster_reconciler.actors.resume.progress import (
     project_folder,
 )
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
+from cluster_reconciler.actors.shapes.former_settings import continuing
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.messages import ClusterShape, NodeGroupId
 from cluster_reconciler.messages.matrix import Rows
@@ -77,7 +78,7 @@ class Returning(Struct, frozen=True):
 
     def hand_to(self, cluster: RunningCluster) -> None:
         """Give the successes to a run that is up, ahead of the edit.  Raises RequestRefused."""
-        shape = self.loaded.shape.with_rows(self.rows)
+        shape = continuing(cluster.shape, self.loaded).with_rows(self.rows)
         offers = self.offers(first_attempt=1)  # The driver assigns the attempts.
         digests = command_digests(shape, self.loaded)
         facts = EarlierWork(empty_store(shape), StoreTrust.NEW, shape, offers, digests)

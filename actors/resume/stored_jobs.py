@@ -21,6 +21,7 @@ from cluster_reconciler.actors.resume.refusals import refuse_without_inputs
 from cluster_reconciler.actors.resume.returning_rows import returning_to
 from cluster_reconciler.actors.resume.state_file import stored_in, write_store
 from cluster_reconciler.actors.runtime.monitors.images import GroupAt, move_pin
+from cluster_reconciler.actors.shapes.former_settings import continuing
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.executors.images import ImageId
 from cluster_reconciler.messages import ClusterShape
@@ -76,6 +77,7 @@ def _take_over(
     stored = stored_in(folder)
     if stored is None or stored.draining:
         return loaded.shape
+    loaded = replace(loaded, shape=continuing(stored.shape, loaded))
     if mode is Mode.FAILED:
         mode = Mode.PLAIN
     start = noted_start(folder.store)

@@ -222,6 +222,7 @@ def is_same(stored: LoadedShape, given: LoadedShape) -> bool:
     """Return whether two shape files have the same content, ignoring path and generation."""
     shape = replace(given.shape, generation=stored.shape.generation)
     given = replace(settled(given), shape=shape, file=stored.file, elsewhere=stored.elsewhere)
+    given = replace(given, unlisted=stored.unlisted)
     return plain(stored) == plain(given)
 
 

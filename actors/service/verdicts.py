@@ -19,6 +19,7 @@ from cluster_reconciler.actors.control.run_dir.moved_outputs import current_outp
 from cluster_reconciler.actors.records.contents import Checker, is_untouched
 from cluster_reconciler.actors.records.judge import FreshnessJudge, notices_of, sources_by_group
 from cluster_reconciler.actors.records.reader import condition_in, read
+from cluster_reconciler.actors.shapes.former_settings import specs_elsewhere
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.decider import ManagedNode
 from cluster_reconciler.executors import origins
@@ -96,7 +97,7 @@ def judged(
     covered = (job for task, job in latest.items() if task not in done and job.is_settled)
     past = (job for run in {job.run for job in done.values()} for job in records().jobs_of(run))
     wanted = _wanted(status, shape, [batch.task for batch in batches], trimmed)
-    sources = sources_by_group(shape, file.elsewhere)
+    sources = sources_by_group(shape, specs_elsewhere(file, shape))
     assessment = judge.assess(wanted, sources, done, chain(covered, past))
     for edit in edits:
         assessment.verdicts.update(edit.outdated(assessment.verdicts))

@@ -80,6 +80,10 @@ class GroupPlan(Struct, frozen=True):
     after: tuple[str, ...] = ()
     keeps_successes: bool = False
     """Whether jobs that have succeeded keep their results, because only resources change."""
+    providers: tuple[str, ...] = ()
+    """The entries of the job's list of providers, each with its `wait` and `parallel`."""
+    only_on: tuple[str, ...] = ()
+    """The providers whose tasks start again, if the edit spares those on the job's others."""
 
 
 class NodePlan(Struct, frozen=True, gc=False):

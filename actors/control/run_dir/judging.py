@@ -21,12 +21,17 @@ from cluster_reconciler.actors.control.run_dir.recorded import kept_logs, record
 from cluster_reconciler.actors.control.run_dir.results import with_accounts
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles
 from cluster_reconciler.actors.logs.scalars import Printed
-from cluster_reconciler.actors.records.groups import sources_in, with_former_rows
+from cluster_reconciler.actors.records.groups import (
+    recorded_providers,
+    sources_in,
+    with_former_rows,
+)
 from cluster_reconciler.actors.records.judge import FreshnessJudge, notices_of, sources_by_group
 from cluster_reconciler.actors.records.live import NOT_FETCHED
 from cluster_reconciler.actors.records.reader import RecordedStart, Records
 from cluster_reconciler.actors.records.summary import Summary, summary_of
 from cluster_reconciler.actors.reports.staleness import GONE
+from cluster_reconciler.actors.shapes.former_settings import specs_elsewhere, with_former
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.fingerprints import shape_files
@@ -168,16 +173,22 @@ def _sources(start: RecordedStart, loaded: LoadedShape | None) -> dict[str, Sour
     # A group has no command if its record was reconstructed later, and then nothing is known.
     sources = {name: sources_in(g, start.project) for name, g in groups.items() if g.command}
     if start.file:  # Only the file can tell whether the command is still the same.
-        sources = {name: replace(recorded, command=None) for name, recorded in sources.items()}
+        sources = {name: _without_command(recorded) for name, recorded in sources.items()}
     elif start.record.default_provider:  # `run` keeps no file with the other providers' defaults.
         others = {job.provider for job in start.jobs.values()} - {start.record.default_provider}
         for name, recorded in sources.items():
             elsewhere = dict.fromkeys(others, replace(recorded, command=None))
-            sources[name] = replace(recorded, elsewhere=elsewhere)
+            sources[name] = replace(recorded, elsewhere=elsewhere | recorded.elsewhere)
     if loaded is None:
         return sources
-    shape = with_former_rows(loaded.shape, start.record.groups)
-    return sources | sources_by_group(shape, loaded.elsewhere)
+    shape = with_former(loaded, recorded_providers(loaded.shape, start.record.groups))
+    shape = with_former_rows(shape, start.record.groups)
+    return sources | sources_by_group(shape, specs_elsewhere(loaded, shape))
+
+
+def _without_command(sources: Sources) -> Sources:
+    elsewhere = {name: _without_command(there) for name, there in sources.elsewhere.items()}
+    return replace(sources, command=None, elsewhere=elsewhere)
 
 
 def judged(folder: RunFiles, status: RunStatus) -> Judged:

@@ -22,7 +22,8 @@ def other_values(shape: ClusterShape, caller: Variables | None, folder: RunFolde
     names: set[str] = set()
     groups = []
     for group in shape.groups:
-        passed_on = filter(None, map(variable_named, group.boot.env.values()))
+        values = (value for alone in group.on_each_provider() for value in alone.boot.env.values())
+        passed_on = filter(None, map(variable_named, values))
         if different := {name for name in passed_on if caller.differs_here(name)}:
             names |= different
             groups.append(group)

@@ -70,11 +70,11 @@ def variables_of(loaded: LoadedShape) -> str:
     nodes inherit.
     """
     texts = re.findall(r"env:(\w+)", repr(loaded.shape.groups))
-    for file in {file for group in loaded.shape.groups for file in group.boot.env_file}:
+    for file in {file for group in loaded.shape.on_each_provider() for file in group.boot.env_file}:
         with suppress(OSError):
             texts += re.findall(r"\w+", Path(file).read_text(errors="replace"))
     values = handed_over.environment()
-    for group in loaded.shape.groups:
+    for group in loaded.shape.on_each_provider():
         if loaded.providers[group.provider].kind == "process":
             texts += INHERITED
         if group.shape.options.get("inherit_env") == "true":

@@ -10,12 +10,15 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.shapes.checks.values import Checked
 from cluster_reconciler.actors.shapes.faults import Caution, Fault, format_path
+from cluster_reconciler.actors.shapes.schema.group_spec import set_ignored_aside, with_defaults
 from cluster_reconciler.actors.shapes.syntax.document import Document
+from cluster_reconciler.executors.kinds import DEFAULT
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.kinds.kind import GroupTable
 from cluster_reconciler.executors.text import printable, some
-from cluster_reconciler.messages import ListedProvider, RunNodeGroupSpec
+from cluster_reconciler.messages import ListedProvider, ProviderKind, RunNodeGroupSpec
+from cluster_reconciler.messages.former_providers import Entries
 
 _Finding = TypeVar("_Finding", Fault, Caution)
 
@@ -67,9 +70,36 @@ class CheckedOnEach:
         for entry in listed.entries:
             spec = specs[entry.name]
             providers.append(
-                ListedProvider(entry.name, spec.shape, spec.boot, entry.parallel, entry.wait)
+                ListedProvider(
+                    entry.name,
+                    spec.shape,
+                    spec.boot,
+                    entry.parallel,
+                    entry.wait,
+                    bool(entry.group_keys),
+                )
             )
         return replace(first, parallel=listed.parallel, providers=tuple(providers))
+
+    def on_other_tables(
+        self, path: Path, convert: Callable[[GroupTable, ProviderEntry], RunNodeGroupSpec]
+    ) -> Entries:
+        """Return the settings that the group would have on each provider that it does not use."""
+        listed = self.first.lists.get(path)
+        with_keys = {entry.name for entry in listed.entries if entry.group_keys} if listed else ()
+        versions = (checked.without_defaults[path] for checked in self._all)
+        own = next((group for group in versions if group.provider not in with_keys), None)
+        # A program writes the long form, in which it has filled in the settings of one provider.
+        if own is None or own.boot.lifecycle is not None:
+            return {}
+        entries = {}
+        for name, provider in (
+            {ProviderKind(DEFAULT): ProviderEntry(DEFAULT)} | self.providers
+        ).items():
+            if name not in self.tables(path):
+                spec = convert(set_ignored_aside(with_defaults(own, provider), provider), provider)
+                entries[name] = ListedProvider(name, spec.shape, spec.boot)
+        return entries
 
     def _joined(self, of_each: Sequence[Sequence[_Finding]]) -> list[_Finding]:
         found_in: dict[_Finding, list[Checked]] = {}
