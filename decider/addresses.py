@@ -69,7 +69,7 @@ def address_of(named: LogicalNodeId, observed: ClusterState, desired: ExpandedSh
     machine, and the result is None in between.
     """
     node = observed.nodes.get(named)
-    spec = desired.nodes.get(named)
+    spec = desired.spec_for(named, node)
     if node is None or not node.record.ready or spec is None:
         return None
     stays = node.record.desired == spec or spec.group_id in desired.max_unavailable
@@ -133,7 +133,8 @@ def _references(node: ManagedNode, desired: ExpandedShape) -> References:
     empty if this node is being deleted or replaced.
     """
     record = node.record
-    stays = node.intent is ACTIVE and record.desired == desired.nodes.get(record.logical_node_id)
+    spec = desired.spec_for(record.logical_node_id, node)
+    stays = node.intent is ACTIVE and record.desired == spec
     return desired.references.get(record.group_id, ()) if stays else ()
 
 

@@ -300,6 +300,10 @@ class Throttled(ProviderError):
     """
 
 
+class NoRoom(Throttled):
+    """Raised by a create that must wait because the provider is full, and not for a rate limit."""
+
+
 class Machines(Protocol):
     """The interface that a cloud or scheduler plug-in implements: `create`, `list`, `address` and
     `destroy`.

@@ -1,130 +1,357 @@
-"""Chooses the provider of each attempt, for a job that lists several.
+"""Chooses the provider of each new attempt, for a job that lists several.
 
-A task has no provider until it gets an attempt.  A provider without its own `parallel` holds at
-most one task that has no machine yet, so the queue stays here and any provider may take from it.
-Only when the queue is empty does a task move from a full provider to one that may have room.
+A task has no provider until it gets an attempt.  Before each plan, `advance` finds the state of
+each entry of the list, and from that the `room`: the providers of the next attempts.  The planners
+admit that many tasks, and the others stay queued.
+
+Only a request shows whether a provider has a machine.  So an entry without `parallel` is asked for
+one at a time, and later entries wait for its answer.  The task that it refuses stays there, and
+keeps asking.  That task moves only if another entry is open and no queued task can go there.
+
+Only the tasks that have an attempt are examined, so a long queue costs nothing.  For providers on
+which jobs fail see `failing_providers.py`.
 """
 
-from collections import defaultdict
+from collections.abc import Iterator
 from datetime import datetime, timedelta
+from operator import attrgetter
 
+from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.decider.life import JobResult
+from cluster_reconciler.decider.folding.failures import is_rental
 from cluster_reconciler.decider.lives.groups import Condition, Groups
-from cluster_reconciler.decider.lives.hosts import STRIKES
+from cluster_reconciler.decider.addresses import address_of
+from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.retry import later
 from cluster_reconciler.decider.state import (
+    ACTIVE,
+    Availability,
     Backlog,
     ClusterState,
+    EntryState,
+    InQueue,
     ManagedNode,
     Rest,
+    has_ambiguous_create,
     is_live,
     life_of,
 )
-from cluster_reconciler.decider.steps import holds_nothing
-from cluster_reconciler.messages import NodeGroupId, ProviderKind
+from cluster_reconciler.decider.steps import has_failed, holds_nothing
+from cluster_reconciler.messages import (
+    CreateDeferred,
+    EndpointLookup,
+    LeaseCreated,
+    NodeGroupId,
+    NodeObservation,
+    OperationSucceeded,
+    ProviderKind,
+)
+from cluster_reconciler.messages.group import ListedProvider
 
 ANSWER_TIME = timedelta(seconds=30)
 """A provider that has given no machine for so long counts as full, whatever the reason."""
 REST = timedelta(seconds=30)
-"""How long a provider that a task has left is not asked again."""
+"""How long a provider is not asked after a task has left it.  This doubles each time."""
+REST_MAX = timedelta(minutes=8)
+_DOUBLINGS_MAX = 20
 
 
-def lacks_machine(node: ManagedNode) -> bool:
-    """Return whether the attempt has no machine yet, or only a place in a scheduler's queue."""
-    life = life_of(node)
-    if life.result or life.may_run or life.has_run or not (is_live(node) or life.leaves):
-        return False
-    # A lease alone proves nothing: only the next answer says whether it is in a queue.
-    return node.record.lease is None or not (node.record.connection or node.bill)
+class BacklogStep(Struct, frozen=True, gc=False):
+    """The changes that the driver must make for one job before it plans."""
+
+    backlog: Backlog
+    leaving: tuple[ManagedNode, ...]
+    """The new states of the waiting tasks that go back to the queue."""
+    wake_at: datetime | None
+    """When the backlog may change although no message has arrived."""
 
 
-def refused_at(node: ManagedNode, backlog: Backlog) -> datetime:  # noqa: ARG001
-    """Return from when the provider of a task without a machine counts as full."""
-    since = node.started_at
-    assert since is not None
-    if node.record.lease is not None:
-        return later(since, ANSWER_TIME)
-    has_failed = node.retry.last_error_attempt == node.attempt
-    return since if life_of(node).is_refused or has_failed else later(since, ANSWER_TIME)
-
-
-def _may_leave_at(node: ManagedNode, backlog: Backlog) -> datetime:
-    """A place in a queue is lost by leaving, so each return to it stays twice as long."""
-    rest = backlog.rests.get(node.record.desired.provider)
-    if node.record.lease is None or rest is None or node.started_at is None:
-        return refused_at(node, backlog)
-    return later(node.started_at, ANSWER_TIME * 2 ** min(rest.times, 20))
-
-
-def advance(  # noqa: PLR0912
+def advance(
     old: Backlog,
     name: NodeGroupId,
     groups: Groups,
     observed: ClusterState,
     desired: ExpandedShape,
     now: datetime,
-) -> tuple[Backlog, ManagedNode | None, datetime | None]:
-    """Return the group's new backlog, a task that must leave its provider, and when to look again."""  # noqa: E501
-    group = desired.lives[name]
-    held, asking, failed = defaultdict[ProviderKind, int](int), defaultdict(list), dict(old.failed)
-    for node in sorted(
-        map(observed.nodes.__getitem__, groups.slotted[name]), key=lambda n: n.attempt
-    ):
-        at, life = node.record.desired.provider, life_of(node)
-        held[at] += 1
-        if life.has_succeeded:
-            failed[at] = frozenset()
-        elif life.end and life.end.result is JobResult.FAILED:
-            failed[at] = failed.get(at, frozenset()) | {node.record.logical_node_id}
-        if lacks_machine(node):
-            asking[node.record.desired.provider].append(node)
-    queued = (
-        0 if groups.awaited_jobs(name, desired) else groups.count(name, Condition.NEEDS_MACHINE)
-    )
-    waiting = [node for nodes in asking.values() for node in nodes]
-    if not (queued or waiting):
-        return Backlog(failed=failed), None, None
-    works = {at for at in held if held[at] > len(asking[at])} | failed.keys()
-    is_any_sound = any(not failed.get(at) for at in works)
-    since, moments = old.since or now, []
-    room, spare, is_undecided = list[ProviderKind](), list[ProviderKind](), False
-    for lane in group.providers:
-        at, own = lane.provider, asking[lane.provider]
-        opens, rest = later(since, lane.wait), old.rests.get(at)
-        if rest and held[at] - len(own) >= rest.machines:
-            opens = max(opens, rest.until)
-        if is_any_sound and len(failed.get(at, ())) >= STRIKES:
-            continue
-        if opens > now:
-            moments.append(opens)
-            continue
-        moments += [refused_at(node, old) for node in own]
-        is_full = any(refused_at(node, old) <= now for node in own)
-        if lane.parallel is not None:
-            (spare if is_full else room).extend([at] * (lane.parallel - held[at]))
-        elif not is_full:  # It may have more machines, so no later provider gets a task yet.
-            room += [] if own else [at]
-            is_undecided = True
-            break
-    new = replace(old, since=since, failed=failed, room=(*room, *(() if is_undecided else spare)))
-    is_stuck = not queued or groups.count(name, Condition.HAS_SLOT) >= (group.parallel or 2**62)
-    leaver = None
-    if room and is_stuck and not any(life_of(node).leaves for node in waiting):
-        movable = [n for n in reversed(waiting) if n.pending is None and _holds_no_machine(n)]
-        moments += [_may_leave_at(node, old) for node in movable]
-        leaver = next((n for n in movable if _may_leave_at(n, old) <= now), None)
-    if leaver is not None:
-        at = leaver.record.desired.provider
-        times = old.rests[at].times + 1 if at in old.rests else 1
-        rest = Rest(later(now, REST), held[at] - len(asking[at]), times)
-        new = replace(new, rests=old.rests | {at: rest}, room=tuple(p for p in new.room if p != at))
-        leaver = replace(leaver, life=replace(life_of(leaver), leaves=True))
-    return new, leaver, min((moment for moment in moments if moment > now), default=None)
+) -> BacklogStep:
+    """Bring the backlog of the job `name` up to date."""
+    survey = _Survey(old, name, groups, observed, desired, now)
+    leaving = survey.dismissed_tasks()
+    if not leaving and (task := survey.task_to_move()) is not None:
+        leaving = [task]
+        rested = replace(survey.backlog(), rests=survey.rests_after_move(task))
+        survey = _Survey(rested, name, groups, observed, desired, now)
+    marked = tuple(replace(task, life=replace(life_of(task), leaves=True)) for task in leaving)
+    wake_at = min((moment for moment in survey.moments() if moment > now), default=None)
+    return BacklogStep(survey.backlog(), marked, wake_at)
 
 
-def _holds_no_machine(node: ManagedNode) -> bool:
-    """A create of unknown outcome stays: it is settled as fast there as by a cleanup."""
-    return holds_nothing(node) or (node.record.lease is not None and life_of(node).is_refused)
+def without_standstill(backlog: Backlog, span: timedelta) -> Backlog:
+    """Take the time for which the reconciler was suspended out of the tasks' wait.
+
+    Otherwise a laptop that wakes would rent before it has seen that the free machines are idle.
+    """
+    if backlog.since is None:
+        return backlog
+    return replace(backlog, since=later(backlog.since, span))
+
+
+# -- one task -------------------------------------------------------------------------------------
+
+
+def with_answer(task: ManagedNode, news: NodeObservation) -> ManagedNode:
+    """Note in `in_queue` whether the provider has just said that the task must wait for room."""
+    match news:
+        case OperationSucceeded(outcome=EndpointLookup(is_placed=True)):
+            return replace(task, in_queue=InQueue.PLACED)
+        case OperationSucceeded(
+            outcome=CreateDeferred(is_full=True) | EndpointLookup(is_queued=True)
+        ):
+            return replace(task, in_queue=InQueue.WAITING)
+        case OperationSucceeded(outcome=CreateDeferred() | LeaseCreated() | EndpointLookup()):
+            return replace(task, in_queue=None)
+        case _:
+            return task
+
+
+def lacks_machine(task: ManagedNode) -> bool:
+    """Return whether the task's attempt has not got a usable machine so far.
+
+    A lease is not a machine, since it may be a place in a scheduler's queue.  But a rented machine
+    counts from its accepted order, since it costs money from then on.
+    """
+    life = life_of(task)
+    is_ordered = is_rental(task) or (task.bill is not None and task.bill.is_certain)
+    if is_ordered or life.result is not None:
+        return False
+    has_begun = life.has_run or life.began_at is not None
+    return life.is_misplaced or not (has_begun or task.record.connection)
+
+
+def _is_in_scheduler_queue(task: ManagedNode) -> bool:
+    return task.record.lease is not None and task.in_queue is InQueue.WAITING
+
+
+def _can_leave(task: ManagedNode) -> bool:
+    """Return whether it is certain that the waiting task leaves no machine behind.
+
+    A create of unknown outcome stays, because a cleanup would not settle it any sooner.
+    """
+    if not is_live(task) or life_of(task).leaves:
+        return False
+    return _is_in_scheduler_queue(task) or (task.pending is None and holds_nothing(task))
+
+
+def _refused_at(task: ManagedNode, answer_time: timedelta = ANSWER_TIME) -> datetime:
+    """Return the time from which this waiting task shows that its provider is full."""
+    assert task.started_at is not None, f"{task.record.logical_node_id}: every attempt has a start"
+    if task.record.lease is not None:  # Even an idle scheduler queues a job for a moment.
+        return later(task.started_at, answer_time)
+    has_create_failed = task.retry.last_error_attempt == task.attempt
+    if has_create_failed or task.in_queue is InQueue.WAITING:
+        return task.started_at
+    return later(task.started_at, ANSWER_TIME)
+
+
+def _doubled(span: timedelta, times: int) -> timedelta:
+    return span * (1 << min(times, _DOUBLINGS_MAX))
+
+
+# -- one entry ------------------------------------------------------------------------------------
+
+
+class _Entry:
+    """One entry of the list, with the attempts that its provider holds."""
+
+    def __init__(
+        self, listed: ListedProvider, attempts: list[ManagedNode], rest: Rest | None, now: datetime
+    ) -> None:
+        self.provider = listed.provider
+        self.parallel = listed.parallel
+        self.wait = listed.wait
+        self.attempts = [task for task in attempts if task.record.desired.provider == self.provider]
+        self.waiting = [task for task in self.attempts if lacks_machine(task)]
+        self.asking = [task for task in self.waiting if is_live(task) or has_ambiguous_create(task)]
+        """The waiting tasks whose request may still bring a machine, the oldest first."""
+        self.machines = len(self.attempts) - len(self.waiting)
+        self.rest = rest if rest is not None and rest.machines == self.machines else None
+        # An attempt that ends without a machine cannot stay to show that the provider is full.
+        for task in self.waiting:
+            ends_now = task.intent is ACTIVE and (has_failed(task) or life_of(task).is_misplaced)
+            if ends_now and not (self.rest and self.rest.until > now):
+                asks_again_at = task.retry.restart_at or life_of(task).next_at or now
+                self.rest = self.rest_after(task, asks_again_at)
+
+    @property
+    def times_left(self) -> int:
+        """Return how often tasks have left in vain since a machine here was last got or freed."""
+        return self.rest.times if self.rest else 0
+
+    def rest_after(self, task: ManagedNode, start: datetime) -> Rest:
+        """Return the rest that the provider gets from `start` on, because `task` leaves it."""
+        length = min(_doubled(REST, self.times_left), REST_MAX)
+        has_queue = task.record.lease is not None
+        return Rest(later(start, length), self.machines, self.times_left + 1, has_queue)
+
+    def places(self) -> int:
+        """Return how many more attempts the entry may hold."""
+        if self.parallel is None:
+            return 0 if self.asking else 1
+        return self.parallel - len(self.attempts)
+
+
+# -- the list -------------------------------------------------------------------------------------
+
+
+class _Survey:
+    """A job's tasks and providers at one moment, and the decisions that follow from them."""
+
+    def __init__(
+        self,
+        old: Backlog,
+        name: NodeGroupId,
+        groups: Groups,
+        observed: ClusterState,
+        desired: ExpandedShape,
+        now: datetime,
+    ) -> None:
+        group = desired.lives[name]
+        attempts = [observed.nodes[task] for task in groups.slotted[name]]
+        attempts.sort(key=attrgetter("attempt"))
+        self._old = old
+        self._now = now
+        self._entries = [
+            _Entry(listed, attempts, old.rests.get(listed.provider), now)
+            for listed in group.providers
+        ]
+        self._queued = _count_queued(name, groups, observed, desired)
+        slots = groups.count(name, Condition.HAS_SLOT)
+        self._is_at_limit = group.parallel is not None and slots >= group.parallel
+        waiting = (task.record.logical_node_id for entry in self._entries for task in entry.waiting)
+        some_task_waits = self._queued or any(task in desired.nodes for task in waiting)
+        self._since = (old.since or now) if some_task_waits else None
+        self._set_aside = _set_aside(old, {*group.provider_names})
+        self._states = {entry.provider: self._state_of(entry) for entry in self._entries}
+        # Only a task on another provider can show whether the job or a doubted one is at fault.
+        if any(entry.provider not in old.doubted for entry in self._that_are(Availability.OPEN)):
+            self._set_aside |= old.doubted
+            self._states = {entry.provider: self._state_of(entry) for entry in self._entries}
+
+    def _state_of(self, entry: _Entry) -> EntryState:
+        """Return whether the entry takes a task, or else the first reason why it does not."""
+        now = self._now
+        opens_at = self._since and later(self._since, entry.wait)
+        if entry.provider in self._set_aside:
+            return EntryState(Availability.FAILING)
+        if entry.wait and (opens_at is None or opens_at > now):
+            return EntryState(Availability.CLOSED, opens_at)
+        if self._since and entry.rest and entry.rest.until > now:
+            return EntryState(Availability.RESTING, entry.rest.until)
+        if any(_refused_at(task) <= now for task in entry.asking):
+            return EntryState(Availability.FULL)
+        if entry.parallel is not None and entry.places() <= 0:
+            return EntryState(Availability.AT_LIMIT)
+        return EntryState(Availability.OPEN)
+
+    def _that_are(self, availability: Availability) -> list[_Entry]:
+        return [e for e in self._entries if self._states[e.provider].availability is availability]
+
+    def backlog(self) -> Backlog:
+        """Return the job's new backlog."""
+        rests = {entry.provider: entry.rest for entry in self._entries if entry.rest}
+        return replace(
+            self._old,
+            since=self._since,
+            entries=self._states,
+            rests=rests if self._since else {},
+            room=tuple(self._room()),
+        )
+
+    def _room(self) -> Iterator[ProviderKind]:
+        """Yield the provider of each attempt that may begin now, in order of preference."""
+        for entry in self._that_are(Availability.OPEN):
+            yield from [entry.provider] * min(entry.places(), self._queued)
+            if entry.parallel is None:
+                return  # It may have more machines, so the later entries wait for its answer.
+        # A busy scheduler serves only those who queue, so it gets the tasks that nobody else takes.
+        for entry in self._that_are(Availability.FULL):
+            if all(map(_is_in_scheduler_queue, entry.asking)):
+                yield from [entry.provider] * min(entry.places(), self._queued)
+
+    def dismissed_tasks(self) -> list[ManagedNode]:
+        """Return the tasks that wait at a provider from which they must not get a machine."""
+        set_aside = self._that_are(Availability.FAILING)
+        barred = [entry for entry in set_aside if entry.provider in self._old.failing]
+        barred += self._that_are(Availability.CLOSED)  # An edit has made its `wait` longer.
+        return [task for entry in barred for task in entry.asking if _can_leave(task)]
+
+    def task_to_move(self) -> ManagedNode | None:
+        """Return the waiting task that leaves its provider now, to ask an open one."""
+        if any(deadline > self._now for deadline in self._moves_under_way()):
+            return None
+        return next((task for task, at in self._possible_moves() if at <= self._now), None)
+
+    def _moves_under_way(self) -> Iterator[datetime]:
+        """Yield until when each leaving task holds up the next.  Its cleanup may hang."""
+        for entry in self._entries:
+            for task in entry.waiting:
+                if task.deleting_since is not None:
+                    yield later(task.deleting_since, ANSWER_TIME)
+
+    def _possible_moves(self) -> Iterator[tuple[ManagedNode, datetime]]:
+        """Yield the task that each entry would give up, and from when, the last entry first."""
+        targets = self._that_are(Availability.OPEN)
+        has_queued_taker = self._queued and not self._is_at_limit
+        if has_queued_taker or not targets or not targets[0].places():
+            return
+        vain_visits = min(target.times_left for target in targets)
+        for entry in reversed(self._entries):
+            if movable := [task for task in entry.asking if _can_leave(task)]:
+                # Leaving costs the place in a scheduler's queue.  So the youngest task goes, and
+                # it stays twice as long each time that it has found nothing elsewhere.
+                stay = _doubled(ANSWER_TIME, min(entry.times_left, vain_visits))
+                yield movable[-1], _refused_at(movable[-1], stay)
+
+    def rests_after_move(self, task: ManagedNode) -> dict[ProviderKind, Rest]:
+        """Return the rests that keep the moving `task` from going back to where it has been."""
+        rests = dict(self.backlog().rests)
+        source = next(e for e in self._entries if e.provider == task.record.desired.provider)
+        rests[source.provider] = source.rest_after(task, self._now)
+        # A stay in a queue outlasts a rest.  Two schedulers would pass the task back and forth for
+        # ever, so they rest on while another entry has been tried less often.
+        targets = self._that_are(Availability.OPEN)
+        fewest = min(target.times_left for target in targets)
+        for target in targets:
+            if target.rest and target.rest.has_queue and target.times_left > fewest:
+                rests[target.provider] = replace(target.rest, until=later(self._now, REST))
+        return rests
+
+    def moments(self) -> Iterator[datetime]:
+        """Yield the times at which one of these decisions may change."""
+        yield from (state.until for state in self._states.values() if state.until)
+        yield from (_refused_at(task) for entry in self._entries for task in entry.asking)
+        yield from (at for _, at in self._possible_moves())
+        yield from self._moves_under_way()
+
+
+def _count_queued(
+    name: NodeGroupId, groups: Groups, observed: ClusterState, desired: ExpandedShape
+) -> int:
+    """Count the tasks that have no attempt, and wait neither for a job nor for an address."""
+    for _, service in desired.references.get(name, ()):
+        if group_of(service) != name and address_of(service, observed, desired) is None:
+            return 0
+    return groups.machines_needed(name, desired)
+
+
+def _set_aside(backlog: Backlog, usable: set[ProviderKind]) -> frozenset[ProviderKind]:
+    """Return the providers that get no task because of failures.
+
+    One of the `usable` providers is always left, so that a job that fails everywhere ends.
+    """
+    for blamed in (backlog.failing | backlog.suspect, backlog.failing):
+        if usable - blamed:
+            return blamed
+    return frozenset()

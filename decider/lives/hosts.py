@@ -169,6 +169,10 @@ class Judge:
         failing = dict.fromkeys(self._failing if self._sound else (), Standing.FAILING)
         return failing | dict.fromkeys(self._bad, Standing.BAD)
 
+    def doubted(self) -> frozenset[str]:
+        """Return the hosts on which `STRIKES` jobs have failed, even if no other does better."""
+        return frozenset(self._failing)
+
     def witnesses(self, name: str) -> Collection[LogicalNodeId]:
         """Return the jobs whose failures are the reason why this host is avoided."""
         return self._hosts[name].proof if name in self._bad else self._hosts[name].failed

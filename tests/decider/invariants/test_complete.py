@@ -8,6 +8,7 @@ from tests.kits.decider.broken.addresses import BROKEN_ADDRESSES
 from tests.kits.decider.broken.budget import BROKEN_BUDGET
 from tests.kits.decider.broken.gatherings import BROKEN_GATHERINGS
 from tests.kits.decider.broken.limits import BROKEN_OTHERS
+from tests.kits.decider.broken.provider_lists import BROKEN_LISTS
 from tests.kits.decider.broken.lives import BROKEN_LIVES
 from tests.kits.decider.broken.nodes import BROKEN_NODES
 from tests.kits.decider.broken.plans import BROKEN_PLANS
@@ -39,4 +40,5 @@ def test_every_invariant_assertion_is_triggered_by_some_test_case():
     assert len(can_raise) > 150
     broken = BROKEN_NODES + BROKEN_STEPS + BROKEN_PLANS + BROKEN_OTHERS + BROKEN_ADDRESSES
     broken += BROKEN_CHANGES + BROKEN_LIVES + BROKEN_BUDGET + BROKEN_ORDER + BROKEN_GATHERINGS
+    broken += BROKEN_LISTS
     assert can_raise - {raised_at(check) for _, check in broken} == set()

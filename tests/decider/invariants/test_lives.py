@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.decider import Amend, ClusterState, EndLife, NextLife, transitions
 from cluster_reconciler.messages import NodeIntent
+from tests.kits.decider.broken.provider_lists import BROKEN_LISTS
 from tests.kits.decider.broken.lives import BROKEN_LIVES, STOPPED, node
 
 
@@ -12,6 +13,12 @@ from tests.kits.decider.broken.lives import BROKEN_LIVES, STOPPED, node
 def test_invariant_checks_catch_each_broken_rule_about_starting_and_stopping_a_nodes_command(
     says, check
 ):
+    with pytest.raises(AssertionError, match=says):
+        check()
+
+
+@pytest.mark.parametrize(("says", "check"), BROKEN_LISTS, ids=[says for says, _ in BROKEN_LISTS])
+def test_invariant_checks_catch_each_broken_rule_about_a_list_of_providers(says, check):
     with pytest.raises(AssertionError, match=says):
         check()
 

@@ -16,8 +16,8 @@ SLOW_RETRIES = replace(
 
 
 class Scheduler(MemoryProvider):
-    def __init__(self, now, slots):
-        super().__init__(now=now)
+    def __init__(self, now, slots, kind="memory"):
+        super().__init__(kind=kind, now=now)
         self.slots, self.pulling, self.first, self._order = slots, set(), [], []
         """`first`: nodes whose first order goes before the others."""
 

@@ -98,7 +98,7 @@ class Scheduler:
         """
         if self._listing.is_watched(identity.run_id) and self._listing.trouble(identity.run_id):
             self._waits(identity, AWAY)
-            return CreateDeferred(AWAY_PAUSE)
+            return CreateDeferred(AWAY_PAUSE, is_full=True)
         deferred = self.leases.prepare(identity, spec, price_max)
         if deferred and (reason := self.leases.orders.refusals.wait_reason(identity)):
             self._poller.news.waits(identity, reason)

@@ -301,7 +301,7 @@ class Orders:
                 return CreateDeferred(SEARCH, admitted), Wait("the search for offers")
             if offer and offer.host in avoided and self._holds_better_host(identity, avoided):
                 wait = Wait(f"an offer on another host than {offer.host}, which is avoided")
-                return CreateDeferred(timedelta(seconds=RETRY_S)), wait
+                return CreateDeferred(timedelta(seconds=RETRY_S), is_full=True), wait
             offer = offer and offer.with_limit(self._timers.spending.share(spec))
             price = (offer and offer.price) or 0.0
             if price > price_max:
@@ -310,7 +310,7 @@ class Orders:
                 if offer is not None and offer.id in self.market.taken:  # Another was faster.
                     continue
                 if (refusal := self.refusals.ask(identity)) is not None:
-                    return CreateDeferred(refusal[0], price), refusal[1]
+                    return CreateDeferred(refusal[0], price, is_full=True), refusal[1]
                 if (later := self._throttle.ask(identity)) is not None:
                     seconds, ahead = later
                     what = "its turn under the provider's rate limit"

@@ -1,0 +1,81 @@
+"""Checks of the jobs that list providers: where their attempts begin, and how tasks move."""
+
+from collections import Counter
+from datetime import datetime
+
+from cluster_reconciler.decider.plan import ExpandedShape, Insert, ReconcilePlan, Restart
+from cluster_reconciler.decider.retry import later
+from cluster_reconciler.decider.state import (
+    DESTROYED,
+    Availability,
+    Backlog,
+    ClusterState,
+    ManagedNode,
+    has_slot,
+    is_live,
+    life_of,
+)
+from cluster_reconciler.messages import LogicalNodeId, ProviderKind
+from cluster_reconciler.messages.group import ListedProvider
+
+
+def check_placements(
+    observed: ClusterState, desired: ExpandedShape, now: datetime, plan: ReconcilePlan
+) -> None:
+    """Check that each new attempt of a job that lists providers goes to one that may get it."""
+    starts = [action for action in plan.actions if isinstance(action, Insert | Restart)]
+    for name in observed.backlogs.keys() & {action.desired.group_id for action in starts}:
+        own = [action for action in starts if action.desired.group_id == name]
+        for action in own:
+            _check_start(action, observed, desired)
+        tasks = [n for n in observed.nodes.values() if n.record.group_id == name and has_slot(n)]
+        new = Counter(action.desired.provider for action in own)
+        passed_over: list[ProviderKind] = []
+        backlog = observed.backlogs[name]
+        for provider, entry in desired.provider_lists[name].items():
+            held = [task for task in tasks if task.record.desired.provider == provider]
+            if new[provider]:
+                assert not passed_over, f"{name}: asks {provider} before {passed_over}"
+                _check_is_open(entry, backlog, now)
+                _check_limit(entry, held, new[provider])
+            has_room = entry.parallel is None or len(held) + new[provider] < entry.parallel
+            if has_room and backlog.entries[provider].availability is Availability.OPEN:
+                passed_over.append(provider)
+
+
+def _check_start(action: Insert | Restart, observed: ClusterState, desired: ExpandedShape) -> None:
+    old = observed.nodes.get(action.node)
+    assert old is None or old.record.stage is DESTROYED, f"{action.node}: is at two providers"
+    spec = action.desired
+    entry = desired.provider_lists[spec.group_id].get(spec.provider)
+    is_listed = entry is not None and (spec.shape, spec.boot) == (entry.shape, entry.boot)
+    assert is_listed, f"{action.node}: lacks the listed settings of {spec.provider}"
+
+
+def _check_is_open(entry: ListedProvider, backlog: Backlog, now: datetime) -> None:
+    has_waited = backlog.since is not None and later(backlog.since, entry.wait) <= now
+    assert has_waited or not entry.wait, f"{entry.provider}: is asked before its wait"
+    availability = backlog.entries[entry.provider].availability
+    may_be_asked = availability in {Availability.OPEN, Availability.FULL}
+    assert may_be_asked, f"{entry.provider}: is asked although it is {availability}"
+
+
+def _check_limit(entry: ListedProvider, held: list[ManagedNode], new: int) -> None:
+    if entry.parallel is not None:
+        assert len(held) + new <= entry.parallel, f"{entry.provider}: exceeds its entry's parallel"
+        return
+    refused = [task for task in held if is_live(task) and task.in_queue and not task.record.lease]
+    assert len(refused) + new <= 1, f"{entry.provider}: is asked for several machines at once"
+
+
+def check_move(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode) -> None:
+    """Check that a waiting task that is told to leave its provider loses nothing by that."""
+    was = life_of(old)
+    now = life_of(new)
+    is_refund = now.returned > was.returned
+    if old.record.connection or was.leaves or not now.leaves or is_refund or old.in_queue is None:
+        return
+    assert not was.may_run, f"{node_id}: moves although its command may run"
+    before = was.tries, was.next_code, was.goes_on_from
+    after = now.tries, now.next_code, now.goes_on_from
+    assert before == after, f"{node_id}: its move changes {before} to {after}"

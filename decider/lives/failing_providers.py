@@ -1,0 +1,111 @@
+"""Finds the providers in a job's list that do not work, and keeps them from failing its tasks.
+
+A broken provider is always free, so it would take the whole queue.  It shows in one of two ways:
+
+- Commands or setups fail there.  The rules of `hosts.py` judge that, with each provider taken as
+  one host, and refund the tries.  The evidence is in the tasks' lives, so it survives a takeover.
+- A task gets `RENTALS_MAX` unusable machines in a row.  With one provider that fails the task.
+  Here it sets the provider aside instead, unless no other is left.
+
+A success on the provider clears it of both, and so does the user's `hosts resume`.
+"""
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+
+from msgspec.structs import replace
+
+from cluster_reconciler.decider.folding.lives import HOST_FAULTS, with_setback
+from cluster_reconciler.decider.life import Life
+from cluster_reconciler.decider.lives.backlog import lacks_machine
+from cluster_reconciler.decider.lives.hosts import Judge
+from cluster_reconciler.decider.state import ManagedNode, life_of, lifecycle_of
+from cluster_reconciler.messages import EndCause, LogicalNodeId, ProviderKind
+
+
+def with_provider_setback(old: ManagedNode, new: ManagedNode) -> ManagedNode:
+    """Record against its provider a try that the task has lost between `old` and `new`."""
+    life = life_of(new)
+    end = life.end
+    if end is None or life.tries <= life_of(old).tries:
+        return new
+    if end.is_last or end.cause not in HOST_FAULTS:
+        return new
+    is_own_exit = end.cause is EndCause.EXIT and not life.is_setup
+    if is_own_exit and end.exit_code in lifecycle_of(new).final_exit_codes:
+        return replace(new, life=replace(life, provider_setbacks=()))  # No try may follow.
+    setbacks = with_setback(_evidence(new), end.at).setbacks
+    return replace(new, life=replace(life, provider_setbacks=setbacks))
+
+
+def without_setbacks_on(task: ManagedNode, providers: Collection[str]) -> ManagedNode:
+    """Return the task with its failures on these providers forgotten."""
+    life = life_of(task)
+    kept = tuple(setback for setback in life.provider_setbacks if setback.host not in providers)
+    if kept == life.provider_setbacks:
+        return task
+    return replace(task, life=replace(life, provider_setbacks=kept))
+
+
+def _evidence(task: ManagedNode) -> Life:
+    """Return the task's life as it would be if each provider were one host."""
+    life = life_of(task)
+    host = task.record.desired.provider if life.began_at else ""
+    return replace(life, host=host, setbacks=life.provider_setbacks)
+
+
+class ProviderJudge:
+    """Watches on which providers the tasks of one job fail and succeed."""
+
+    def __init__(self, tasks: Collection[ManagedNode], unusable: Iterable[ProviderKind]) -> None:
+        self.unusable = {*unusable}
+        """The providers that have given a task too many unusable machines."""
+        self._judge = Judge({task.record.logical_node_id: _evidence(task) for task in tasks})
+        self._refunded: dict[LogicalNodeId, Life] = {}
+        """The tasks that have been given another try, and have no machine for it yet."""
+        for task in tasks:
+            self._note_refund(task)
+
+    def note(self, old: ManagedNode, new: ManagedNode) -> None:
+        """Take in a change of a task."""
+        name = new.record.logical_node_id
+        self._judge.note(name, _evidence(old), _evidence(new))
+        self._judge.due.add(name)
+        self._note_refund(new)
+        if life_of(new).has_succeeded and not life_of(old).has_succeeded:
+            self.unusable.discard(new.record.desired.provider)
+
+    def _note_refund(self, task: ManagedNode) -> None:
+        life = life_of(task)
+        if life.returned and life.result is None and (life.leaves or lacks_machine(task)):
+            self._refunded[task.record.logical_node_id] = _evidence(task)
+        else:
+            self._refunded.pop(task.record.logical_node_id, None)
+
+    def refunds(
+        self, nodes: Mapping[LogicalNodeId, ManagedNode], wanted: Collection[LogicalNodeId]
+    ) -> Iterator[ManagedNode]:
+        """Yield the new state of each task that gets tries back, to use on another provider."""
+        due = sorted(name for name in self._judge.due if name in wanted)
+        self._judge.due.clear()
+        for task in filter(None, map(nodes.get, due)):
+            life = life_of(task)
+            if revised := self._judge.revised(task, _evidence(task), obeys_zero_retries=True):
+                yield replace(task, life=replace(revised, host=life.host, setbacks=life.setbacks))
+
+    def failing(self) -> frozenset[ProviderKind]:
+        """Return the providers that should get no more tasks."""
+        return frozenset(map(ProviderKind, self._judge.standings())) | self.unusable
+
+    def doubted(self) -> frozenset[ProviderKind]:
+        """Return the providers that would be `failing` if another were known to work."""
+        return frozenset(map(ProviderKind, self._judge.doubted()))
+
+    def suspect(self, wanted: Collection[LogicalNodeId]) -> frozenset[ProviderKind]:
+        """Return the providers on which a refunded try that is about to begin would be wasted."""
+        lives = (life for name, life in self._refunded.items() if name in wanted)
+        names = (name for life in lives for name in self._judge.suspect_hosts(life))
+        return frozenset(map(ProviderKind, names))
+
+    def witnesses(self, provider: ProviderKind) -> Collection[LogicalNodeId]:
+        """Return the tasks for whose failures the provider is `failing`, if that is the cause."""
+        return () if provider in self.unusable else self._judge.witnesses(provider)

@@ -1,0 +1,112 @@
+"""A listed provider that does not work is set aside, and costs no task its result."""
+
+import pytest
+
+from cluster_reconciler.messages import CommandEnded, EndCause, LifeEnd
+from cluster_reconciler.messages.money import RENTALS_MAX
+from tests.kits.decider.several_providers import Several, entry, sweep
+
+pytestmark = pytest.mark.usefixtures("quiet_log")
+
+
+def with_desk_set_aside(**keys):
+    world = Several(sweep(9, entry("desk", 3), entry("lab", 1), retries=0, **keys), desk=3, lab=1)
+    world.run(1)
+    world.exit(*world.on("desk"), code=1)
+    return world
+
+
+def take_back(world, task="g-0"):
+    """The cloud ends the task's machine before its command has begun."""
+    node = world.node(task)
+    end = LifeEnd(node.life.number, EndCause.STOPPED, "it was outbid", is_last=True)
+    world.cluster.observe(task, node.attempt, CommandEnded(end))
+    world.run(70)
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [{"restart_on": "same-machine"}, {"restart_on": "new-machine"}, {"setup": "x"}, {"parallel": 1}],
+    ids=str,
+)
+def test_all_tasks_succeed_beside_a_provider_on_which_everything_fails(keys):
+    world = Several(sweep(8, "desk", "lab", retries=1, **keys), desk=2, lab=1)
+
+    world.work(broken={"desk"})
+
+    assert {*world.states.values()} == {"succeeded"}
+
+
+def test_a_single_refunded_try_waits_for_the_provider_that_works():
+    world = Several(sweep(2, "desk", "lab", retries=1), desk=1, lab=1)
+
+    world.work(broken={"desk"})
+
+    assert {*world.states.values()} == {"succeeded"}
+
+
+def test_a_job_that_fails_everywhere_ends():
+    world = Several(sweep(8, "desk", "lab", retries=1), desk=1, lab=1)
+
+    world.work(broken={"desk", "lab"})
+
+    assert {*world.states.values()} == {"failed"}
+
+
+@pytest.mark.parametrize("keys", [{"retries": 0}, {"final_exit_codes": (1,)}], ids=str)
+def test_a_task_that_must_not_be_repeated_gets_no_refund(keys):
+    world = Several(sweep(2, "desk", "lab", **keys), desk=1, lab=1)
+
+    world.work(broken={"desk"})
+
+    assert world.states == {"g-0": "failed", "g-1": "succeeded"}
+
+
+def test_a_provider_is_set_aside_after_three_tasks_until_the_user_resumes_it():
+    world = with_desk_set_aside()
+    assert (world.entries, world.on("desk")) == (["failing", "at_limit"], [])
+    assert any("`hosts resume desk`" in text for text in world.told("warning"))
+
+    world.order("resume", "desk")
+
+    assert len(world.on("desk")) == 3
+
+
+def test_a_provider_stays_set_aside_through_a_takeover():
+    world = with_desk_set_aside()
+
+    world.take_over()
+
+    assert (world.entries[0], world.on("desk")) == ("failing", [])
+
+
+def test_the_last_provider_of_a_list_is_never_set_aside():
+    world = with_desk_set_aside()
+
+    world.change(sweep(9, entry("desk", 3), retries=0))
+
+    assert len(world.on("desk")) == 3
+
+
+def test_unusable_rentals_fail_a_task_only_when_no_provider_is_left():
+    world = Several(sweep(1, entry("spot", 1), entry("demand", 1), retries=0))
+    world.run(1)
+
+    for _ in range(RENTALS_MAX):
+        take_back(world)
+    assert world.on("demand") == ["g-0"]
+    for _ in range(RENTALS_MAX):
+        take_back(world)
+
+    assert world.states == {"g-0": "failed"}
+
+
+def test_a_success_clears_a_provider_of_its_unusable_rentals():
+    world = Several(sweep(2, entry("spot", 2), "lab"))
+    world.run(1)
+    for _ in range(RENTALS_MAX):
+        take_back(world)
+
+    world.exit("g-1")
+
+    assert world.on("spot") == ["g-0"]

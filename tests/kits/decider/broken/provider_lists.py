@@ -1,0 +1,43 @@
+"""Plans and moves that break the invariants of a job that lists providers."""
+
+from msgspec.structs import replace
+
+from cluster_reconciler.decider import Insert, ReconcilePlan
+from cluster_reconciler.decider.invariants.provider_lists import check_move, check_placements
+from cluster_reconciler.decider.state import Availability, EntryState
+from tests.kits.decider.several_providers import Several, entry, sweep
+
+
+def busy():
+    """g-0 waits at the desk, and g-1 runs in the lab."""
+    world = Several(sweep(3, "desk", entry("lab", 1), entry("spot", 1, wait=60)), lab=1)
+    world.run(1)
+    return world
+
+
+def start(provider, task="g-2", **claimed):
+    world = busy()
+    entries = {name: EntryState(Availability(word)) for name, word in claimed.items()}
+    backlog = replace(world.backlog, entries=world.backlog.entries | entries)
+    state = replace(world.cluster.state, backlogs={"g": backlog})
+    action = Insert(9, replace(world.wanted.nodes[task], provider=provider))
+    check_placements(state, world.wanted, world.now, ReconcilePlan((action,), 1, None))
+
+
+def move(may_run=False, **changes):
+    task = busy().node("g-0")
+    old = replace(task, life=replace(task.life, may_run=may_run))
+    check_move("g-0", old, replace(old, life=replace(old.life, leaves=True, **changes)))
+
+
+BROKEN_LISTS = [
+    ("is at two providers", lambda: start("desk", "g-1")),
+    ("lacks the listed settings", lambda: start("grid")),
+    ("asks lab before", lambda: start("lab", desk="open")),
+    ("before its wait", lambda: start("spot", spot="open")),
+    ("although it is resting", lambda: start("desk", desk="resting")),
+    ("exceeds its entry's parallel", lambda: start("lab", lab="open")),
+    ("several machines at once", lambda: start("desk")),
+    ("its command may run", lambda: move(may_run=True)),
+    ("its move changes", lambda: move(tries=1)),
+]
