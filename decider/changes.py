@@ -69,7 +69,7 @@ def is_outdated(node: ManagedNode, observed: ClusterState, desired: ExpandedShap
 
 
 def _differs(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
-    spec = desired.nodes[node.record.logical_node_id]
+    spec = desired.spec_for(node.record.logical_node_id, node)
     return node.record.desired != spec or bool(why_replaced(node, observed, desired))
 
 

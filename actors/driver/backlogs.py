@@ -8,12 +8,12 @@ from datetime import datetime
 
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.reports.event_kinds import EventKind
 from cluster_reconciler.actors.reports.provider_changes import (
     news_of_providers,
     why_moved,
     why_refunded,
 )
-from cluster_reconciler.actors.reports.event_kinds import EventKind
 from cluster_reconciler.decider import ClusterState, ExpandedShape, ManagedNode
 from cluster_reconciler.decider.lives.backlog import advance, with_answer
 from cluster_reconciler.decider.lives.failing_providers import (
@@ -114,7 +114,12 @@ class Backlogs:
         self._moments = []
         for name, judge in self._judges.items():
             old = state.backlogs.get(name, Backlog())
-            judged = replace(old, failing=judge.failing(), doubted=judge.doubted(), suspect=judge.suspect(desired.nodes))
+            judged = replace(
+                old,
+                failing=judge.failing(),
+                doubted=judge.doubted(),
+                suspect=judge.suspect(desired.nodes),
+            )
             step = advance(judged, name, groups, state, desired, now)
             backlogs[name] = step.backlog
             leaving += [(task, why_moved(task, step.backlog)) for task in step.leaving]

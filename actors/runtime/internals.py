@@ -150,6 +150,11 @@ class ClusterInternals:
         avoiding = self._driver.hosts.groups_that_avoid(host)
         return sorted({group.provider for group in groups if group.group_id in avoiding})
 
+    def is_set_aside(self, provider: str) -> bool:
+        """Return whether a job avoids this entry of its list, because tasks have failed there."""
+        backlogs = self._driver.state.backlogs.values()
+        return any(provider in b.failing | b.doubted | b.suspect for b in backlogs)
+
     def moment(self, status: Callable[[], ClusterStatus]) -> BeforeDrain:
         """Return a snapshot of the cluster: its desired shape, its nodes and the result of
         `status()`.

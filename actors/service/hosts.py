@@ -52,7 +52,7 @@ def _resume(request: protocol.MarkHosts, cluster: RunningCluster) -> HostList:
     state.
 
     This undoes an earlier `hosts drain` or `hosts gone`.  It also applies to hosts that the run has
-    been avoiding because jobs failed there.
+    been avoiding because jobs failed there, and to providers that a job has set aside.
     """
     inner, run_id = cluster.internals, cluster.shape.run_id
     fleets = by_kind(inner.providers, lambda can: can.hosts)
@@ -62,6 +62,8 @@ def _resume(request: protocol.MarkHosts, cluster: RunningCluster) -> HostList:
         for kind in inner.providers_that_avoid(host)
         if kind not in fleets
     ]
+    set_aside = [HostView(name, name, "up") for name in request.hosts if inner.is_set_aside(name)]
+    unlisted += set_aside
     names = [host.name for host in unlisted]
     others = tuple(host for host in request.hosts if host not in names)
     if others and not fleets:
@@ -70,7 +72,8 @@ def _resume(request: protocol.MarkHosts, cluster: RunningCluster) -> HostList:
         )
     with inner.hosts.changing():
         names += _mark(fleets, run_id, replace(request, hosts=others))
-    if any(map(inner.providers_that_avoid, names)) and not cluster.is_draining:
+    is_avoided = set_aside or any(map(inner.providers_that_avoid, names))
+    if is_avoided and not cluster.is_draining:
         cluster.resume_hosts(names)
     listing = _listed(fleets, run_id, names, inner.hosts.staying)
     return replace(listing, hosts=(*listing.hosts, *unlisted))

@@ -70,7 +70,7 @@ _UNCONFIRMED_ENDS = frozenset({EndCause.START, EndCause.LOST})
 the reconciler being notified.
 """
 _FAILURES = _OWN_ENDS | _UNCONFIRMED_ENDS
-_HOST_FAULTS = _OWN_ENDS | {EndCause.START}
+HOST_FAULTS = _OWN_ENDS | {EndCause.START}
 """The causes of a command's failure that may be blamed on its host.  Losing the machine is not
 among them, because that is more likely a preemption.
 """
@@ -146,8 +146,8 @@ def _with_end(node: ManagedNode, life: Life, end: LifeEnd, now: datetime) -> Lif
     if result is JobResult.FAILED and _is_final(node, life, end):
         # This becomes the last try, and without setbacks no host can be blamed for a refund.
         life = replace(life, tries=max(life.tries, lifecycle.tries - 1), setbacks=())
-    elif life.host and result is JobResult.FAILED and end.cause in _HOST_FAULTS and not end.is_last:
-        life = _with_setback(life, now - ago)
+    elif life.host and result is JobResult.FAILED and end.cause in HOST_FAULTS and not end.is_last:
+        life = with_setback(life, now - ago)
     return replace(
         _caught_up(life, end),
         end=Ending(
@@ -174,7 +174,8 @@ def _is_final(node: ManagedNode, life: Life, end: LifeEnd) -> bool:
     return is_own_exit and end.exit_code in lifecycle_of(node).final_exit_codes
 
 
-def _with_setback(life: Life, at: datetime) -> Life:
+def with_setback(life: Life, at: datetime) -> Life:
+    """Return `life` with one more failure on its present host."""
     others = tuple(setback for setback in life.setbacks if setback.host != life.host)
     tries = sum(setback.tries for setback in life.setbacks if setback.host == life.host)
     return replace(life, setbacks=(*others, Setback(life.host, at, tries + 1)))

@@ -32,7 +32,8 @@ def check_placements(
         new = Counter(action.desired.provider for action in own)
         passed_over: list[ProviderKind] = []
         backlog = observed.backlogs[name]
-        for provider, entry in desired.provider_lists[name].items():
+        for entry in desired.lives[name].providers:
+            provider = entry.provider
             held = [task for task in tasks if task.record.desired.provider == provider]
             if new[provider]:
                 assert not passed_over, f"{name}: asks {provider} before {passed_over}"

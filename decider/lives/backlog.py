@@ -19,10 +19,9 @@ from operator import attrgetter
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.decider.addresses import address_of
 from cluster_reconciler.decider.folding.failures import is_rental
 from cluster_reconciler.decider.lives.groups import Condition, Groups
-from cluster_reconciler.decider.addresses import address_of
-from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.retry import later
 from cluster_reconciler.decider.state import (
@@ -48,6 +47,7 @@ from cluster_reconciler.messages import (
     OperationSucceeded,
     ProviderKind,
 )
+from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.group import ListedProvider
 
 ANSWER_TIME = timedelta(seconds=30)
@@ -232,7 +232,8 @@ class _Survey:
         waiting = (task.record.logical_node_id for entry in self._entries for task in entry.waiting)
         some_task_waits = self._queued or any(task in desired.nodes for task in waiting)
         self._since = (old.since or now) if some_task_waits else None
-        self._set_aside = _set_aside(old, {*group.provider_names})
+        self._out_of_budget = desired.out_of_budget
+        self._set_aside = _set_aside(old, {*group.provider_names} - desired.out_of_budget)
         self._states = {entry.provider: self._state_of(entry) for entry in self._entries}
         # Only a task on another provider can show whether the job or a doubted one is at fault.
         if any(entry.provider not in old.doubted for entry in self._that_are(Availability.OPEN)):
@@ -243,6 +244,8 @@ class _Survey:
         """Return whether the entry takes a task, or else the first reason why it does not."""
         now = self._now
         opens_at = self._since and later(self._since, entry.wait)
+        if entry.provider in self._out_of_budget:
+            return EntryState(Availability.BUDGET_SPENT)
         if entry.provider in self._set_aside:
             return EntryState(Availability.FAILING)
         if entry.wait and (opens_at is None or opens_at > now):

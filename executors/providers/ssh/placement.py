@@ -14,7 +14,7 @@ from contextlib import suppress
 from msgspec import Struct
 
 from cluster_reconciler.executors.fleet import Avoided, Demand, SshHost
-from cluster_reconciler.executors.machines import Throttled
+from cluster_reconciler.executors.machines import NoRoom
 from cluster_reconciler.executors.node.directories import NEXT, next_of
 from cluster_reconciler.executors.node.protocol import NodeDirectoryInfo
 from cluster_reconciler.executors.provider import ProviderError
@@ -67,7 +67,7 @@ class PlacementRequest(Struct, frozen=True):
     """A function that returns the hosts that could run the node if they were empty."""
 
 
-class NoSlot(Throttled):
+class NoSlot(NoRoom):
     """Raised when a node must wait for a free slot on a host.  The message says what it waits for,
     and is shown in the node's status.
     """

@@ -8,10 +8,10 @@ from tests.kits.decider.broken.addresses import BROKEN_ADDRESSES
 from tests.kits.decider.broken.budget import BROKEN_BUDGET
 from tests.kits.decider.broken.gatherings import BROKEN_GATHERINGS
 from tests.kits.decider.broken.limits import BROKEN_OTHERS
-from tests.kits.decider.broken.provider_lists import BROKEN_LISTS
 from tests.kits.decider.broken.lives import BROKEN_LIVES
 from tests.kits.decider.broken.nodes import BROKEN_NODES
 from tests.kits.decider.broken.plans import BROKEN_PLANS
+from tests.kits.decider.broken.provider_lists import BROKEN_LISTS
 from tests.kits.decider.broken.shape_changes import BROKEN_CHANGES
 from tests.kits.decider.broken.steps import BROKEN_STEPS
 from tests.kits.decider.broken.stop_order import BROKEN_ORDER

@@ -5,8 +5,8 @@ from msgspec.structs import replace
 
 from cluster_reconciler.decider import Amend, ClusterState, EndLife, NextLife, transitions
 from cluster_reconciler.messages import NodeIntent
-from tests.kits.decider.broken.provider_lists import BROKEN_LISTS
 from tests.kits.decider.broken.lives import BROKEN_LIVES, STOPPED, node
+from tests.kits.decider.broken.provider_lists import BROKEN_LISTS
 
 
 @pytest.mark.parametrize(("says", "check"), BROKEN_LIVES, ids=[says for says, _ in BROKEN_LIVES])

@@ -6,8 +6,15 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.testing.words import NO_JITTER, group
-from cluster_reconciler.messages import Budget, EndCause, LifeEnd, NotFetched, ProviderLimits, Saved
-from cluster_reconciler.messages import CommandEnded
+from cluster_reconciler.messages import (
+    Budget,
+    CommandEnded,
+    EndCause,
+    LifeEnd,
+    NotFetched,
+    ProviderLimits,
+    Saved,
+)
 from tests.kits.decider.lives_kit import job
 from tests.kits.decider.several_providers import Several, entry, sweep
 from tests.kits.trace.replay_kit import proved, trace_world
@@ -95,7 +102,9 @@ def test_a_task_that_finds_its_machine_unfit_tries_the_next_provider():
     world.run(1)
 
     end = LifeEnd(1, EndCause.START, "its disk is full", is_unfit=True)
-    world.cluster.observe("g-0", 1, CommandEnded(end))
+    world.cluster.observe(
+        "g-0", 1, CommandEnded(world.node("g-0").record.bootstrap.session_id, end)
+    )
     world.run(10)
 
     assert world.on("lab") == ["g-0"]
@@ -104,7 +113,7 @@ def test_a_task_that_finds_its_machine_unfit_tries_the_next_provider():
 def test_a_create_of_unknown_outcome_blocks_only_its_own_task():
     world = Several(sweep(3, "desk", "lab"), desk=3, lab=3)
     world.at["desk"].script.create().lose_reply()
-    world.at["desk"].script.find_lease().refuse("it is away", times=None)
+    world.at["desk"].script.find().refuse("it is away", times=None)
 
     world.run(200)
 
@@ -149,13 +158,24 @@ def test_a_busy_scheduler_keeps_as_many_tasks_as_its_parallel():
     assert len(world.at["batch"].world.live) == 3
 
 
-def test_only_the_youngest_task_leaves_a_queue_and_ever_more_rarely():
+def test_only_the_youngest_task_gives_up_its_place_in_a_queue():
     world = Several(sweep(3, entry("batch", 3), "desk"))
 
-    world.run(3600)
+    world.run(200)
 
-    assert [world.node(task).attempt for task in ("g-0", "g-1")] == [1, 2]
-    assert 5 < world.node("g-2").attempt < 20
+    assert [task.attempt for task in world.cluster.state.nodes.values()] == [1, 2, 4]
+
+
+def test_each_return_to_a_queue_stays_twice_as_long():
+    world = Several(sweep(1, entry("batch", 1), "desk"))
+    queue = world.at["batch"].world
+
+    stays = []
+    for _ in range(3):
+        world.run_until(lambda: queue.live, 600)
+        stays.append(world.run_until(lambda: not queue.live, 600))
+
+    assert stays == [30, 60, 120]
 
 
 def test_a_freed_machine_takes_a_task_from_a_queue_at_once():

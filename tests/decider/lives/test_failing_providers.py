@@ -9,8 +9,8 @@ from tests.kits.decider.several_providers import Several, entry, sweep
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
 
-def with_desk_set_aside(**keys):
-    world = Several(sweep(9, entry("desk", 3), entry("lab", 1), retries=0, **keys), desk=3, lab=1)
+def with_desk_set_aside():
+    world = Several(sweep(9, entry("desk", 3), entry("memory", 1), retries=0), desk=3)
     world.run(1)
     world.exit(*world.on("desk"), code=1)
     return world
@@ -20,13 +20,18 @@ def take_back(world, task="g-0"):
     """The cloud ends the task's machine before its command has begun."""
     node = world.node(task)
     end = LifeEnd(node.life.number, EndCause.STOPPED, "it was outbid", is_last=True)
-    world.cluster.observe(task, node.attempt, CommandEnded(end))
+    world.cluster.observe(task, node.attempt, CommandEnded(node.record.bootstrap.session_id, end))
     world.run(70)
 
 
 @pytest.mark.parametrize(
     "keys",
-    [{"restart_on": "same-machine"}, {"restart_on": "new-machine"}, {"setup": "x"}, {"parallel": 1}],
+    [
+        {"restart_on": "same-machine"},
+        {"restart_on": "new-machine"},
+        {"setup": "x"},
+        {"parallel": 1},
+    ],
     ids=str,
 )
 def test_all_tasks_succeed_beside_a_provider_on_which_everything_fails(keys):
@@ -89,7 +94,7 @@ def test_the_last_provider_of_a_list_is_never_set_aside():
 
 
 def test_unusable_rentals_fail_a_task_only_when_no_provider_is_left():
-    world = Several(sweep(1, entry("spot", 1), entry("demand", 1), retries=0))
+    world = Several(sweep(1, entry("spot", 1), entry("demand", 1), retries=0, setup="x"))
     world.run(1)
 
     for _ in range(RENTALS_MAX):
@@ -102,10 +107,12 @@ def test_unusable_rentals_fail_a_task_only_when_no_provider_is_left():
 
 
 def test_a_success_clears_a_provider_of_its_unusable_rentals():
-    world = Several(sweep(2, entry("spot", 2), "lab"))
+    world = Several(sweep(2, entry("spot", 2), "lab", setup="x"))
     world.run(1)
     for _ in range(RENTALS_MAX):
         take_back(world)
+    world.exit("g-1")  # Its setup.
+    assert world.entries[0] == "failing"
 
     world.exit("g-1")
 
