@@ -87,6 +87,9 @@ def _unsupported(group: RunNodeGroupSpec, entry: ListedProvider) -> Iterator[tup
     if lifecycle.reuse:
         cause = "the tasks of a job that lists providers cannot take turns on a machine"
         yield "reuse", cause, "remove reuse, or name one provider"
+    elif group.idle_timeout and not group.open_matrix:
+        cause = "a job that lists providers keeps no idle machines"
+        yield "idle_timeout", cause, "remove idle_timeout"
     if entry.shape.options.get("workdir"):
         cause = "a job that lists providers cannot have a workdir, which only one of them may see"
         remedy = 'write copy in its place; workdir = "" in an entry undoes that of its provider'

@@ -96,8 +96,8 @@ def judge_jobs(document: Document, checked: Checked, *, is_whole: bool) -> None:
     for conflict in conflicts_in(groups) if is_clear else ():
         path = paths[conflict.group]
         group, key_path = checked.groups[path], key_path_of(document, path, conflict.key)
-        if conflict.key == "parallel" and path in checked.lists:
-            continue  # It is a service or a gang, whose list is refused as a whole.
+        if conflict.key in {"parallel", "idle_timeout"} and path in checked.lists:
+            continue  # `judge_lists` reports the cause, with a remedy that suits a list.
         if conflict.key == "after":
             is_own = is_whole or group.group_id in group.after
             # A circle of addresses has its fault already, as has an entry that is no text.

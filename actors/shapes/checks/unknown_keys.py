@@ -137,7 +137,11 @@ _HINTS_IN: dict[type, dict[str, str]] = {
     ShapeFile: _by_word({
         "a shape file does not need this key; remove it": "version type apiVersion",
     }),
-    RunNodeGroupSpec: _by_word({_PROVIDER_HINT: "kind"}),
+    RunNodeGroupSpec: _by_word({
+        _PROVIDER_HINT: "kind",
+        'to wait for a job, write after; to delay a provider, list it as { name = "spot", '
+        'wait = "20m" }': "wait",
+    }),
     EntryKeys: _by_word({
         "move it to [providers.NAME]": "kind env setup setup_time requirements",
         "an entry calls this name": "provider",
@@ -243,6 +247,8 @@ def _by_value(name: str, value: object, wanted: type) -> tuple[str | None, str |
         if all(isinstance(entry, dict) for entry in value.values()):
             return "providers", None
         return None, _PROVIDER_HINT
+    if wanted is RunNodeGroupSpec and name == "providers" and isinstance(value, list):
+        return "provider", None
     if name == "python" and isinstance(value, str | float) and str(value)[:1].isdigit():
         return None, "no Python is installed for you; name one in the command, or use an image"
     return None
