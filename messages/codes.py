@@ -50,7 +50,7 @@ class WaitKind(StrEnum):
     POOL = auto()
     """A task waits for a reusable machine (`reuse`), or such a machine waits for a task."""
     BUDGET = auto()
-    """The node waits until `budget.per_hour` has room for its machine."""
+    """The node waits until `budget.per_hour` has room for its machine, or `total` is raised."""
     TRIAL = auto()
     """The node runs, but has not yet been ready for the `min_healthy_time` that its group sets."""
     LOGIN_BUILD = auto()

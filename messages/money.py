@@ -92,7 +92,7 @@ class Spend(Struct, frozen=True, gc=False):
     """
 
     def __hash__(self) -> int:  # The generated one would fail on the dict.
-        return hash((self.total, self.per_hour, self.machines))
+        return self.machines
 
 
 def dollars(amount: float) -> str:

@@ -468,7 +468,23 @@ def _with_lives_and_stops(
         nodes = tuple(replace(n, stopped=True) if n.node in desired.stopped else n for n in nodes)
     if desired.provider_lists:
         nodes = tuple(_as_listing(n) if n.group in desired.provider_lists else n for n in nodes)
+    if desired.unfunded:
+        nodes = tuple(_as_unfunded(n) if n.group in desired.unfunded else n for n in nodes)
     return nodes
+
+
+def _as_unfunded(node: NodeStatus) -> NodeStatus:
+    """Return a node whose group needs a paid provider, with its wait for a higher budget."""
+    has_attempt = node.attempt is not None and node.stage is not NodeStage.DESTROYED
+    if has_attempt or node.result is not None:
+        return node
+    return replace(
+        node,
+        phase=None if node.stopped else "queued",
+        waits_for="money: budget.total is spent; raise it, and run `apply`",
+        wait_kind=WaitKind.BUDGET,
+        until=None,
+    )
 
 
 def _as_listing(task: NodeStatus) -> NodeStatus:

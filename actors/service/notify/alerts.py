@@ -9,7 +9,13 @@ from datetime import datetime, timedelta
 from msgspec import Struct
 
 from cluster_reconciler.actors.control.api import costs
-from cluster_reconciler.actors.control.api.jobs import is_spent, jobs_of, tally, warm_machines
+from cluster_reconciler.actors.control.api.jobs import (
+    is_spent,
+    jobs_of,
+    lists_providers,
+    tally,
+    warm_machines,
+)
 from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus, SpendView
 from cluster_reconciler.actors.control.run_dir.pass_waits import LeftWait, describe
 from cluster_reconciler.actors.reports.changes import Stall
@@ -106,7 +112,7 @@ class Alerts:
         yield from self._stalled(status, stalls, waits or {})
         if blocked:
             yield Alert("no_machines", (blocked, "the run goes on, and keeps asking"), _ONCE)
-        yield from of_budget(status.run.spend)
+        yield from of_budget(status.run.spend, has_list=lists_providers(status))
         if idle := [node for node in status.nodes if node.is_idle]:
             head = f"{_names(idle)} {'is' if len(idle) == 1 else 'are'} idle{_price(idle)}"
             head += _silence(idle)
@@ -224,22 +230,27 @@ def _details(details: str, cause: str) -> list[str]:
     return [*head, "output:", *lines] if lines else head
 
 
-def of_budget(spend: SpendView | None) -> Iterator[Alert]:
+def of_budget(spend: SpendView | None, *, has_list: bool = False) -> Iterator[Alert]:
     """Yield an alert if the budget is spent or running low.
 
     Each alert is sent once per value of `budget.total`, so it can recur after the user raises the
-    budget.
+    budget.  `has_list` says that a job lists providers, so that only the rentals end.
     """
     if spend is None or (total := spend.budget_total) is None:
         return
     if spend.is_spent:
         head = f"the budget stops the run: {costs.spent_text(spend)}"
         yield Alert("budget_spent", (head, "to go on, raise budget.total"), {str(total): 1})
+    elif spend.rentals_ended:
+        head = f"the budget ends the rentals, and free work goes on: {costs.spent_text(spend)}"
+        advice = "to rent again, raise budget.total and run `apply`"
+        yield Alert("budget_spent", (head, advice), {f"rentals {total}": 1})
     elif spend.stops_in is not None and spend.per_hour:
         lasts = total / spend.per_hour * _HOUR_S
         if spend.stops_in <= max(lasts / 5, min(_HOUR_S, lasts / 2)):
             when = costs.about(spend.stops_in)
-            head = f"the budget stops the run in {when}: {costs.spent_text(spend)}"
+            effect = "ends the rentals" if has_list else "stops the run"
+            head = f"the budget {effect} in {when}: {costs.spent_text(spend)}"
             advice = "to go on, raise budget.total and run `apply`"
             yield Alert("budget_low", (head, advice), {str(total): 1})
 
