@@ -55,6 +55,8 @@ ANSWER_TIME = timedelta(seconds=30)
 REST = timedelta(seconds=30)
 """How long a provider is not asked after a task has left it.  This doubles each time."""
 REST_MAX = timedelta(minutes=8)
+IDLE_MAX = timedelta(minutes=5)
+"""How long a job stands still before it uses a provider that is only suspected."""
 _DOUBLINGS_MAX = 20
 
 
@@ -233,12 +235,28 @@ class _Survey:
         some_task_waits = self._queued or any(task in desired.nodes for task in waiting)
         self._since = (old.since or now) if some_task_waits else None
         self._out_of_budget = desired.out_of_budget
-        self._set_aside = _set_aside(old, {*group.provider_names} - desired.out_of_budget)
+        is_idle = old.suspect and not any(entry.machines for entry in self._entries)
+        self._idle_since = (old.idle_since or now) if is_idle else None
+        self._set_aside = self._blamed({*group.provider_names} - desired.out_of_budget)
         self._states = {entry.provider: self._state_of(entry) for entry in self._entries}
         # Only a task on another provider can show whether the job or a doubted one is at fault.
         if any(entry.provider not in old.doubted for entry in self._that_are(Availability.OPEN)):
             self._set_aside |= old.doubted
             self._states = {entry.provider: self._state_of(entry) for entry in self._entries}
+
+    def _blamed(self, usable: set[ProviderKind]) -> frozenset[ProviderKind]:
+        """Return the providers that get no task because of failures.
+
+        One of the `usable` providers is always left, so that a job that fails everywhere ends.
+        """
+        failing = self._old.failing
+        suspect = self._old.suspect
+        is_stalled = self._idle_since and later(self._idle_since, IDLE_MAX) <= self._now
+        if usable - failing - suspect and not is_stalled:
+            return failing | suspect
+        if usable - failing:
+            return failing
+        return frozenset()
 
     def _state_of(self, entry: _Entry) -> EntryState:
         """Return whether the entry takes a task, or else the first reason why it does not."""
@@ -267,6 +285,7 @@ class _Survey:
         return replace(
             self._old,
             since=self._since,
+            idle_since=self._idle_since,
             entries=self._states,
             rests=rests if self._since else {},
             room=tuple(self._room()),
@@ -337,6 +356,8 @@ class _Survey:
         yield from (_refused_at(task) for entry in self._entries for task in entry.asking)
         yield from (at for _, at in self._possible_moves())
         yield from self._moves_under_way()
+        if self._idle_since is not None:
+            yield later(self._idle_since, IDLE_MAX)
 
 
 def _count_queued(
@@ -347,14 +368,3 @@ def _count_queued(
         if group_of(service) != name and address_of(service, observed, desired) is None:
             return 0
     return groups.machines_needed(name, desired)
-
-
-def _set_aside(backlog: Backlog, usable: set[ProviderKind]) -> frozenset[ProviderKind]:
-    """Return the providers that get no task because of failures.
-
-    One of the `usable` providers is always left, so that a job that fails everywhere ends.
-    """
-    for blamed in (backlog.failing | backlog.suspect, backlog.failing):
-        if usable - blamed:
-            return blamed
-    return frozenset()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cluster_reconciler.messages import CommandEnded, EndCause, LifeEnd
+from cluster_reconciler.messages import Budget, CommandEnded, EndCause, LifeEnd
 from cluster_reconciler.messages.money import RENTALS_MAX
 from tests.kits.decider.several_providers import Several, entry, sweep
 
@@ -46,6 +46,42 @@ def test_a_single_refunded_try_waits_for_the_provider_that_works():
     world = Several(sweep(2, "desk", "lab", retries=1), desk=1, lab=1)
 
     world.work(broken={"desk"})
+
+    assert {*world.states.values()} == {"succeeded"}
+
+
+def test_one_failed_task_does_not_close_the_only_provider_that_still_has_room():
+    world = Several(sweep(2, "desk", "lab", retries=1), desk=1, lab=1)
+    world.run(1)
+    world.at["lab"].slots = 0
+    world.exit("g-1")
+    world.exit("g-0", code=1)
+    world.exit("g-0", code=1)
+    assert world.entries == ["failing", "full"]
+
+    world.run(300)
+
+    assert world.on("desk") == ["g-0"]
+
+
+def test_a_provider_that_was_set_aside_is_used_once_the_other_has_spent_the_budget():
+    tasks = sweep(4, entry("desk", 3), entry("spot", 1), retries=0)
+    world = Several(tasks, desk=3, budget=Budget(total=1))
+    world.run(1)
+    world.exit(*world.on("desk"), code=1)
+
+    world.run(3600)
+
+    assert (world.entries, world.on("desk")) == (["open", "budget_spent"], ["g-3"])
+
+
+def test_a_refund_lets_a_sweep_go_on_that_had_reached_max_failures():
+    world = Several(sweep(5, "desk", "lab", retries=1, max_failures=1), desk=1, lab=1)
+    world.run(1)
+    world.exit("g-0", code=1)
+    world.exit("g-0", code=1)
+
+    world.work()
 
     assert {*world.states.values()} == {"succeeded"}
 
