@@ -72,6 +72,8 @@ class Backlogs:
 
     def resumed(self, providers: Collection[str], state: ClusterState) -> list[ManagedNode]:
         """Forget the failures on these providers.  Return the nodes for the driver to store."""
+        if not providers:
+            return []
         for judge in self._judges.values():
             judge.unusable.difference_update(providers)
         self._must_judge_anew = True
@@ -95,15 +97,11 @@ class Backlogs:
     def _new_judge(
         self, name: NodeGroupId, state: ClusterState, desired: ExpandedShape
     ) -> ProviderJudge:
-        """Judge a job anew, without the tasks and entries that the user has changed."""
+        """Judge a job anew, without the tasks that the user has changed or restarted."""
         nodes = filter(None, map(state.nodes.get, desired.members[name]))
         tasks = [task for task in nodes if is_current(task, desired)]
-        if self._desired is None or name not in self._judges:
-            return ProviderJudge(tasks, ())
-        before = self._desired.provider_lists[name]
-        after = desired.provider_lists[name]
-        unusable = self._judges[name].unusable
-        return ProviderJudge(tasks, (p for p in unusable if before.get(p) == after.get(p)))
+        earlier = self._judges.get(name)
+        return ProviderJudge(tasks, earlier.unusable if earlier else ())
 
     def advance(
         self, state: ClusterState, desired: ExpandedShape, groups: Groups, now: datetime

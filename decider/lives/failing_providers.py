@@ -7,7 +7,7 @@ A broken provider is always free, so it would take the whole queue.  It shows in
 - A task gets `RENTALS_MAX` unusable machines in a row.  With one provider that fails the task.
   Here it sets the provider aside instead, unless no other is left.
 
-A success on the provider clears it of both, and so does the user's `hosts resume`.
+A success on the provider clears it of both, and so do an edit of its settings and `hosts resume`.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -18,8 +18,11 @@ from cluster_reconciler.decider.folding.lives import HOST_FAULTS, with_setback
 from cluster_reconciler.decider.life import Life
 from cluster_reconciler.decider.lives.backlog import lacks_machine
 from cluster_reconciler.decider.lives.hosts import Judge
+from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.state import ManagedNode, life_of, lifecycle_of
 from cluster_reconciler.messages import EndCause, LogicalNodeId, ProviderKind
+from cluster_reconciler.messages.shape import first_node
+from cluster_reconciler.messages.spec_changes import SpecChange, change_between
 
 
 def with_provider_setback(old: ManagedNode, new: ManagedNode) -> ManagedNode:
@@ -44,6 +47,19 @@ def without_setbacks_on(task: ManagedNode, providers: Collection[str]) -> Manage
     if kept == life.provider_setbacks:
         return task
     return replace(task, life=replace(life, provider_setbacks=kept))
+
+
+def edited_providers(old: ExpandedShape, new: ExpandedShape) -> set[ProviderKind]:
+    """Return the listed providers whose new settings may have repaired them."""
+    edited = set()
+    for name in old.provider_lists.keys() & new.provider_lists.keys():
+        for provider in old.provider_lists[name].keys() & new.provider_lists[name].keys():
+            before = first_node(old.lives[name].on(provider))
+            after = first_node(new.lives[name].on(provider))
+            change = change_between(before, replace(after, values=before.values))
+            if change in {SpecChange.NEW_LIFE, SpecChange.NEW_MACHINE}:
+                edited.add(ProviderKind(provider))
+    return edited
 
 
 def _evidence(task: ManagedNode) -> Life:

@@ -1,6 +1,7 @@
 """A listed provider that does not work is set aside, and costs no task its result."""
 
 import pytest
+from msgspec.structs import replace
 
 from cluster_reconciler.messages import Budget, CommandEnded, EndCause, LifeEnd
 from cluster_reconciler.messages.money import RENTALS_MAX
@@ -111,6 +112,19 @@ def test_a_provider_is_set_aside_after_three_tasks_until_the_user_resumes_it():
     world.order("resume", "desk")
 
     assert len(world.on("desk")) == 3
+
+
+def test_an_edit_of_its_settings_lets_a_provider_back_in():
+    tasks = sweep(4, entry("desk", 1), entry("lab", 3), retries=1)
+    world = Several(tasks, desk=1, lab=3)
+    world.work(broken={"lab"})
+    assert world.entries == ["open", "failing"]
+    desk, lab = tasks.providers
+    repaired = replace(lab, boot=replace(lab.boot, env={"PATH": "/opt/bin"}))
+
+    world.change(replace(tasks, providers=(desk, repaired)))
+
+    assert world.entries == ["open", "open"]
 
 
 def test_a_provider_stays_set_aside_through_a_takeover():
