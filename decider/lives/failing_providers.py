@@ -56,7 +56,7 @@ def edited_providers(old: ExpandedShape, new: ExpandedShape) -> set[ProviderKind
         for provider in old.provider_lists[name].keys() & new.provider_lists[name].keys():
             before = first_node(old.lives[name].on(provider))
             after = first_node(new.lives[name].on(provider))
-            change = change_between(before, replace(after, values=before.values))
+            change = change_between(before, after)
             if change in {SpecChange.NEW_LIFE, SpecChange.NEW_MACHINE}:
                 edited.add(ProviderKind(provider))
     return edited
