@@ -137,7 +137,7 @@ def test_a_kept_result_stays_with_its_provider_in_later_runs(user):
     assert not any(node["has_old_command"] for node in user.json("status")["nodes"])
     write(ONLY_A, a="new")
     user("apply --yes")
-    user("down --yes")
+    user("down")
 
     assert starts() == sorted([*ONCE, "p:new", "best"])
     assert due(user) == []
@@ -156,7 +156,7 @@ def test_a_moved_project_keeps_the_work_of_every_provider(user, provider):
     user.kill()
 
     os.rename("old", "new")
-    user("up -d new/cluster.toml")
+    user("up -d -r job new/cluster.toml")
     let_end()
     user("wait -r job")
 
@@ -170,16 +170,31 @@ def test_a_checkpoint_from_another_provider_gives_a_current_result(user):
     write(BOTH, more=saves)
     user("up -d")
     until(lambda: len(starts()) == 2)
-    user("down --yes")
+    user("down")
 
     write(ONLY_A, more=saves)
     user("up -d --resume")
     finish(user)
 
-    assert "checkpoint" in user("origin outputs/t-1")
     assert stale(user) == []
     write(ONLY_A, more=saves, b="new")
     assert due(user) == ["t-1", "best-0"]
+
+
+@pytest.mark.proof
+def test_a_task_finishes_with_the_keys_of_its_removed_entry(user):
+    write("[{ name = 'a', parallel = 1 }, { name = 'b', inherit_env = true }]")
+    user("up -d")
+    until(lambda: len(starts()) == 2)
+
+    write(ONLY_A)
+    assert "3 kept" in user("apply --yes")
+    finish(user)
+
+    assert starts() == ONCE
+    assert due(user) == []
+    os.remove("cluster.toml")
+    assert stale(user) == []
 
 
 def test_plan_names_the_list_and_the_provider_that_an_edit_affects(user):

@@ -104,7 +104,7 @@ def test_the_option_provider_leaves_a_list_alone():
 
     assert found.loaded.shape.groups[0].provider_names == ("process", "lab")
     assert "none moves" in found.cautions[0].text
-    assert found.loaded.elsewhere["t"]["spot"].shape.image == "torch:1"
+    assert found.loaded.unlisted["t"]["spot"].shape.image == "torch:1"
 
 
 @pytest.mark.parametrize(
