@@ -561,3 +561,20 @@ def test_a_result_of_another_image_runs_again_with_the_steps_after_it(software, 
 
     assert run.verdict(PREP) == verdict
     assert run.runs(Mode.STALE) == ({PREP, ONE, TWO, BEST} if type(verdict) is Stale else set())
+
+
+@pytest.mark.parametrize(
+    ("on_lab", "verdict"), [("same", Done(("command",))), ("edited", stale(CommandChanged()))]
+)
+def test_a_result_of_a_provider_without_a_table_is_judged_by_the_other_entries(on_lab, verdict):
+    made_from = made(provider="spot", other_commands={"gone": "any", "lab": "same"})
+    now = replace(NOW, command=on_lab)
+
+    found = assess(
+        {"trial": Wanted((ONE,))},
+        {"trial": now},
+        {ONE: success(ONE, made_from)},
+        elsewhere={"trial": {"lab": now}},
+    )
+
+    assert found.verdicts == {ONE: verdict}
