@@ -10,8 +10,7 @@ from msgspec import Struct
 from cluster_reconciler.actors.reports.waits import Wait
 from cluster_reconciler.decider import ClusterState, ExpandedShape
 from cluster_reconciler.decider.lives.backlog import lacks_machine
-from cluster_reconciler.decider.lives.groups import Groups
-from cluster_reconciler.decider.state import Availability, Backlog, EntryState
+from cluster_reconciler.decider.state import Availability, Backlog, EntryState, has_slot
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.messages import (
     LogicalNodeId,
@@ -49,16 +48,15 @@ class EntryStatus(Struct, frozen=True, gc=False):
 def entries_of(
     state: ClusterState,
     desired: ExpandedShape,
-    groups: Groups,
     errors: Mapping[tuple[NodeGroupId, str], str],
     now: datetime,
 ) -> Iterator[EntryStatus]:
     """Yield the status of every entry.  `errors` has the latest error by group and provider."""
     for name, entries in desired.provider_lists.items():
-        held = [state.nodes[task] for task in sorted(groups.slotted[name], key=natural_order)]
+        held = [n for n in state.nodes.values() if n.record.group_id == name and has_slot(n)]
         for entry in entries.values():
             here = [node for node in held if node.record.desired.provider == entry.provider]
-            waiting = tuple(node.record.logical_node_id for node in here if lacks_machine(node))
+            waiting = [node.record.logical_node_id for node in here if lacks_machine(node)]
             decided = _state_of(entry, name, state)
             yield EntryStatus(
                 group=name,
@@ -68,7 +66,7 @@ def entries_of(
                 state=decided.availability,
                 opens_in=_time_until(decided.until, now) if decided.until else None,
                 machines=len(here) - len(waiting),
-                waiting=waiting,
+                waiting=tuple(sorted(waiting, key=natural_order)),
                 last_error=errors.get((name, entry.provider)),
             )
 
@@ -93,19 +91,25 @@ def wait_for_provider(group: RunNodeGroupSpec, state: ClusterState) -> Wait:
         elif availability not in _SET_ASIDE:
             opened.append(entry.provider)
     if opened and closed:
-        text = f"room on {' or '.join(opened)}, or later on {' or '.join(closed)}"
+        text = f"room on {_any_of(opened)}, or later on {_any_of(closed)}"
     elif opened:
-        text = f"room on {' or '.join(opened)}"
+        text = f"room on {_any_of(opened)}"
     elif closed:
-        text = f"{' or '.join(closed)} to open"
+        text = f"{_any_of(closed)} to open"
     else:
         text = "a provider, since all in its list are set aside"
     return Wait(text, None, WaitKind.PROVIDER)
 
 
+def _any_of(names: list[ProviderKind]) -> str:
+    *others, last = names
+    return f"{', '.join(others)} or {last}" if others else last
+
+
 def entry_text(entry: EntryStatus) -> str:
     """Say what the entry does, and if it takes no task, why not and what would change that."""
     error = f"; last error: {entry.last_error}" if entry.last_error else ""
+    opens = "works; takes further tasks" if entry.machines else "opens"
     match entry.state:
         case Availability.OPEN:
             return _activity(entry)
@@ -117,9 +121,9 @@ def entry_text(entry: EntryStatus) -> str:
             return f"full: it has given no machine, and is still being asked{error}"
         case Availability.CLOSED if entry.opens_in:
             when = format_duration(entry.opens_in)
-            return f"opens in {when} if tasks still wait; a lower wait opens it sooner"
+            return f"{opens} in {when} if tasks still wait; a lower wait opens it sooner"
         case Availability.CLOSED:
-            return f"opens once a task has waited for {format_duration(entry.wait)}"
+            return f"{opens} once a task has waited for {format_duration(entry.wait)}"
         case Availability.RESTING:
             when = format_duration(entry.opens_in or timedelta(seconds=1))
             return f"full: a waiting task has left it, so it is not asked for {when}{error}"

@@ -215,6 +215,7 @@ PROOFS = {
     "night-costs": Proof("what lost machines and finished jobs cost", "tests.proofs.night_costs"),
     "grid": Proof("grids on reused machines, with faults", "tests.proofs.grid --seed SEED"),
     "bad-market": Proof("a real training on a market with faults", "tests.proofs.bad_market"),
+    "list-sweep": Proof("a real sweep on four providers", "tests.proofs.provider_list_sweep"),
     "nodes": Proof("real nodes on this machine, and what must not grow", "tests.proofs.checks all"),
 }
 

@@ -50,6 +50,7 @@ function entryLine(entry, { nodes }, { isLive }) {
 
 function waitOf({ nodes }) {
   const queued = nodes.filter((node) => node.tone === "wait");
+  if (queued.some((node) => node.wait_kind === "provider")) return null; // The lines of the entries say why.
   return queued.length > 0 && queued.every(waitsAsPlanned) && h("span.planned", `· ${queued.length > 1 ? "each " : ""}${queued[0].why}`);
 }
 

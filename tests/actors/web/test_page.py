@@ -72,6 +72,14 @@ command = '''
 echo loss 4; echo loss $((4 - lr)); until [ -e FOLDER/more ]; do sleep 0.2; done
 echo loss 1; until [ -e FOLDER/end ]; do sleep 0.2; done'''
 """
+LISTED = """[providers.later]
+kind = "process"
+[groups.t]
+count = 2
+provider = [{ name = "process", parallel = 1 }, { name = "later", wait = "1h" }]
+command = "exec sleep 300"
+restart = "never"
+"""
 LOOK = """found=$(ls ckpt other 2>/dev/null); touch ckpt other; echo "found: [$(echo $found)]"
 exec sleep 300
 """
@@ -128,6 +136,23 @@ def next_update(page):
     for _ in range(2):
         with page.expect_request(re.compile(r"/runs/[^/]+$")):
             page.evaluate("import('/assets/feeds.js').then((feeds) => feeds.expireFeeds())")
+
+
+def test_a_list_has_a_line_for_each_entry_and_each_tasks_provider_also_on_a_phone(
+    page, address, desk
+):
+    desk.up("listed", LISTED)
+    page.set_viewport_size({"width": 375, "height": 1200})
+
+    visit(page, address, "listed")
+
+    entries = page.get_by_label("Providers of t").get_by_role("listitem")
+    expect(entries).to_contain_text(["process1 runningworks", "lateropens in"])
+    expect(page.locator(".row .provider")).to_have_text(["Provider", "process", ""])
+    assert page.evaluate("document.documentElement.scrollWidth") == 375
+    page.get_by_role("link", name="Results").click()
+    expect(page.locator(".results .provider")).to_have_text(["Provider", "process", ""])
+    desk.run("listed", "down")
 
 
 def test_the_dashboard_leads_from_the_overview_to_the_cause_of_a_failed_job(page, address):

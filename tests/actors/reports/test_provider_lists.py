@@ -1,0 +1,138 @@
+"""What the status and the events say about a job that lists providers."""
+
+from datetime import timedelta
+
+import pytest
+from msgspec.structs import replace
+
+from cluster_reconciler import ClusterShape, Group
+from cluster_reconciler.actors.cli.up.live_table import table_lines
+from cluster_reconciler.actors.control.api.costs import cost_line
+from cluster_reconciler.actors.control.api.reports import SpendView
+from cluster_reconciler.actors.control.run_dir.summaries import JobRow, table_of
+from cluster_reconciler.actors.reports.events import EventKind, state_word
+from cluster_reconciler.actors.reports.provider_lists import entry_text
+from cluster_reconciler.actors.runtime.monitors.notices import ProviderNotices
+from cluster_reconciler.actors.testing.world import SteppingWorld
+from cluster_reconciler.executors import MemoryProvider
+from cluster_reconciler.executors.provider import Wait
+from cluster_reconciler.messages import Step, WaitKind
+from cluster_reconciler.messages.group import ListedProvider
+
+
+def world_of(count, wait=600):
+    """Return a sweep on `lab` and `cloud`, which each hold one task.  `cloud` has the wait."""
+    group = Group("t", count=count, command="work", provider="lab", restart="never")
+    lab = ListedProvider("lab", group.shape, group.boot, parallel=1)
+    cloud = replace(lab, provider="cloud", wait=timedelta(seconds=wait))
+    return SteppingWorld(
+        ClusterShape(groups=[replace(group, providers=(lab, cloud))]),
+        providers=lambda now: [MemoryProvider(name, now=now) for name in ("lab", "cloud")],
+    )
+
+
+def texts(status):
+    return [entry_text(entry) for entry in status.entries]
+
+
+def test_a_queued_task_has_no_provider_and_waits_for_the_entries_that_may_take_it():
+    world = world_of(2)
+
+    world.run(60)
+
+    status = world.cluster.status()
+    running, queued = status.nodes
+    assert (running.provider, queued.provider) == ("lab", "")
+    assert queued.wait_kind is WaitKind.PROVIDER
+    assert queued.waits_for == "room on lab, or later on cloud"
+    assert texts(status) == [
+        "works; raise its parallel = 1 for more",
+        "opens in 9m if tasks still wait; a lower wait opens it sooner",
+    ]
+
+
+def test_an_entry_has_no_time_to_open_while_no_task_waits():
+    world = world_of(1)
+
+    world.run(60)
+
+    assert texts(world.cluster.status())[1] == "opens once a task has waited for 10m"
+
+
+def test_a_full_entry_gives_its_providers_error_or_else_the_wait_that_it_reports():
+    world = world_of(1)
+    world.provider.script.create().refuse("sold out", times=None)
+    notices = ProviderNotices(world.cluster.clock, lambda *_: None, lambda _: None)
+
+    world.run(10)
+    notices.waits(world.identity("t-0"), Wait("a free GPU"))
+
+    status = world.cluster.status()
+    assert status.entries[0].state == "full"
+    assert texts(status)[0].endswith("last error: sold out")
+    assert texts(notices.added_to(status))[0] == "full: t-0 waits for a free GPU"
+
+
+def test_a_move_is_an_event_and_never_shows_as_a_failure_or_a_restart():
+    world = world_of(1, wait=20)
+    world.provider.script.create().refuse("sold out", times=None)
+    world.run(19)
+
+    states = set()
+    world.put_off(2)
+    while world.round():
+        states.add(state_word(world.cluster.status().nodes[0]))
+    world.run(60)
+
+    [task] = world.cluster.status().nodes
+    assert (task.provider, state_word(task)) == ("cloud", "running")
+    assert (task.restarts, task.last_error, task.last_failure) == (0, None, None)
+    assert "restarting" not in states
+    events = world.cluster.events
+    assert [event.node for event in events if event.step is Step.MOVED] == ["t-0"]
+    assert {EventKind.RESTARTED, EventKind.FAILED}.isdisjoint(event.kind for event in events)
+
+
+def test_an_entry_that_is_set_aside_has_its_error_and_no_task_waits_for_it():
+    world = world_of(8, wait=0)
+
+    for _ in range(3):
+        world.run(1)
+        [task] = (n for n in world.cluster.status().nodes if n.ready and n.provider == "lab")
+        world.end_command(task.node, 127)
+    world.run(1)
+
+    status = world.cluster.status()
+    assert status.entries[0].state == "failing"
+    assert "127" in texts(status)[0]
+    assert status.nodes[-1].waits_for == "room on cloud"
+
+
+def test_the_live_table_has_each_tasks_provider():
+    world = world_of(3, wait=0)
+    world.run(1)
+    status = world.cluster.status()
+
+    lines = table_lines(status.nodes, {}, status.at, width=100, height=9, with_provider=True)
+
+    assert [line.split()[4] for line, _ in lines] == ["PROVIDER", "lab", "cloud", "-"]
+
+
+@pytest.mark.parametrize("source", ["values", "numbers"])
+def test_the_users_own_column_called_provider_keeps_its_name(source):
+    job = JobRow("t-0", {}, "succeeded", 1.0, None, {}, (), False, provider="lab")
+
+    table = table_of("run", [replace(job, **{source: {"provider": "own"}})], with_provider=True)
+
+    assert table.provider == "node.provider"
+    assert (table.rows[0]["provider"], table.rows[0][table.provider]) == ("own", "lab")
+
+
+def test_only_a_run_with_a_list_shows_its_spend_by_provider():
+    spend = SpendView(3.0, 0, 0, stops_in=60, by_provider={"spot": 2.0, "demand": 1.0})
+
+    assert cost_line(spend) == "cost: about $3.00 spent; the budget stops the run in 1m"
+    assert cost_line(spend, has_list=True) == (
+        "cost: about $3.00 spent ($2.00 on spot, $1.00 on demand); "
+        "the budget ends the rentals in 1m"
+    )
