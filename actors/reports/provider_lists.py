@@ -1,5 +1,6 @@
 """Describes the entries of a job's list of providers, and the wait of its queued tasks."""
 
+import shlex
 from collections.abc import Iterator, Mapping
 from datetime import datetime, timedelta
 from math import ceil
@@ -7,8 +8,9 @@ from typing import assert_never
 
 from msgspec import Struct
 
-from cluster_reconciler.actors.reports.waits import Wait
+from cluster_reconciler.actors.reports.waits import Wait, wait_for_named
 from cluster_reconciler.decider import ClusterState, ExpandedShape
+from cluster_reconciler.decider.addresses import address_of
 from cluster_reconciler.decider.lives.backlog import lacks_machine
 from cluster_reconciler.decider.state import Availability, Backlog, EntryState, has_slot
 from cluster_reconciler.executors.durations import format_duration
@@ -16,10 +18,9 @@ from cluster_reconciler.messages import (
     LogicalNodeId,
     NodeGroupId,
     ProviderKind,
-    RunNodeGroupSpec,
     WaitKind,
 )
-from cluster_reconciler.messages.addresses import natural_order
+from cluster_reconciler.messages.addresses import group_of, natural_order
 from cluster_reconciler.messages.group import ListedProvider
 
 _SET_ASIDE = frozenset({Availability.FAILING, Availability.BUDGET_SPENT})
@@ -80,12 +81,15 @@ def _time_until(moment: datetime, now: datetime) -> timedelta:
     return timedelta(seconds=max(1, ceil((moment - now).total_seconds())))
 
 
-def wait_for_provider(group: RunNodeGroupSpec, state: ClusterState) -> Wait:
+def wait_for_provider(group: NodeGroupId, state: ClusterState, desired: ExpandedShape) -> Wait:
     """Return the wait of a queued task, which names only the providers that may still take it."""
+    services = {node for _, node in desired.references.get(group, ()) if group_of(node) != group}
+    if awaited := sorted(node for node in services if address_of(node, state, desired) is None):
+        return wait_for_named(awaited, desired)
     opened = []
     closed = []
-    for entry in group.providers:
-        availability = _state_of(entry, group.group_id, state).availability
+    for entry in desired.lives[group].providers:
+        availability = _state_of(entry, group, state).availability
         if availability is Availability.CLOSED:
             closed.append(entry.provider)
         elif availability not in _SET_ASIDE:
@@ -126,9 +130,10 @@ def entry_text(entry: EntryStatus) -> str:
             return f"{opens} once a task has waited for {format_duration(entry.wait)}"
         case Availability.RESTING:
             when = format_duration(entry.opens_in or timedelta(seconds=1))
-            return f"full: a waiting task has left it, so it is not asked for {when}{error}"
+            return f"full: a task got no machine there, so it is not asked for {when}{error}"
         case Availability.FAILING:
-            return f"set aside: jobs fail on it; fix that, then `down` and `up --resume`{error}"
+            way_out = f"fix that, then `hosts resume {shlex.quote(entry.provider)}`"
+            return f"set aside: jobs fail on it; {way_out}{error}"
         case Availability.BUDGET_SPENT:
             return "set aside: the budget is spent; raise budget.total and `apply`"
         case _:

@@ -5,7 +5,7 @@ Every waiting node says what it waits for and until when, and the counts add up 
 """
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from datetime import datetime, timedelta
 from itertools import chain, filterfalse
 from typing import Literal
@@ -24,6 +24,7 @@ from cluster_reconciler.actors.reports.waits import (
     NO_WAIT,
     Wait,
     end_of_stop_time,
+    wait_for_named,
     wait_to_restart,
     wait_to_start,
 )
@@ -326,7 +327,7 @@ def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
         elif order.until and node.pending is None and order.holds(node):
             wait = _wait_to_stop(order, node)
         elif desired.references and (named := awaited(node, state, desired)):
-            wait = _wait_for_named(named, desired)
+            wait = wait_for_named(named, desired)
         elif node_id in changes.spared and is_steady(node, node.record.desired):
             wait = Wait(changes.waits[node.record.group_id], None, WaitKind.TURN)
         elif node_id in held_back and node.record.stage is not NodeStage.DESTROYED:
@@ -353,7 +354,7 @@ def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
         failure=lives.first_failure(),
         spend=spend_of(listed_state, desired.shape, now),
         on_trial=trials,
-        entries=tuple(entries_of(state, desired, lives.groups, _last_errors(notes, desired), now)),
+        entries=tuple(entries_of(listed_state, desired, _last_errors(notes, desired), now)),
     )
 
 
@@ -505,11 +506,6 @@ def _with_life(node: NodeStatus, lives: Lives) -> NodeStatus:
     if wait is None or (wait is NO_WAIT and node.wait_kind is WaitKind.NAMED_NODES):
         return node
     return replace(node, waits_for=wait.what, until=wait.until, wait_kind=wait.kind)
-
-
-def _wait_for_named(named: Iterable[LogicalNodeId], desired: ExpandedShape) -> Wait:
-    names = (f"{name} (stopped)" if name in desired.stopped else name for name in named)
-    return Wait(" and ".join(names) + " to be running", None, WaitKind.NAMED_NODES)
 
 
 def _wait_for_limit(money: str | None, requeue_at: datetime | None) -> Wait:

@@ -5,15 +5,17 @@ of a wait is calculated backwards from those deadlines.
 """
 
 import re
+from collections.abc import Iterable
 from datetime import datetime, timedelta
 from functools import partial
 from typing import NamedTuple
 
-from cluster_reconciler.decider import ManagedNode
+from cluster_reconciler.decider import ExpandedShape, ManagedNode
 from cluster_reconciler.decider.allowances import start_allowance, stop_allowance
 from cluster_reconciler.executors.redaction.secret_words import without_secrets
 from cluster_reconciler.messages import (
     BootstrapStage,
+    LogicalNodeId,
     OperationKind,
     ReadyCheck,
     RetryPolicy,
@@ -43,6 +45,12 @@ NO_WAIT = Wait(None, None, None)
 def wait_to_restart(until: datetime | None) -> Wait:
     """Return the status description of a failed node that waits to be restarted at `until`."""
     return Wait("its restart after a failure", until, WaitKind.RESTART)
+
+
+def wait_for_named(named: Iterable[LogicalNodeId], desired: ExpandedShape) -> Wait:
+    """Return the wait of a node that needs the addresses of the `named` nodes."""
+    names = (f"{name} (stopped)" if name in desired.stopped else name for name in named)
+    return Wait(" and ".join(names) + " to be running", None, WaitKind.NAMED_NODES)
 
 
 def wait_to_start(

@@ -26,15 +26,15 @@ outputs = ["out"]
 STATES = ["running", "succeeded", "running", "queued"]
 
 
-def check_views(user, state_of_entries):
-    status = user.json("status")
+def check_views(user, state_of_entries, code=0):
+    status = user.json("status", code)
     [group] = status["groups"]
     assert [node["provider"] for node in status["nodes"]] == ["process", "shop", "shop", ""]
     assert group["provider"] == "process"
     entries = [(entry["provider"], entry["state"]) for entry in group["providers"]]
     assert entries == [("process", state_of_entries), ("shop", state_of_entries)]
     assert [*status["run"]["spend"]["by_provider"]] == ["shop"]
-    text = " ".join(user("status").split())
+    text = " ".join(user("status", code).split())
     assert "t-1 n=1 succeeded shop" in text
     assert " on shop)" in text
     table = user.json("results")
@@ -51,7 +51,7 @@ def test_each_tasks_provider_and_the_spend_outlast_the_reconciler_and_its_state(
     check_views(user, "at_limit")
 
     user.kill()
-    check_views(user, None)
+    check_views(user, None, code=1)
 
     user("down")
     check_views(user, None)

@@ -20,13 +20,13 @@ from cluster_reconciler.messages import Step, WaitKind
 from cluster_reconciler.messages.group import ListedProvider
 
 
-def world_of(count, wait=600):
+def world_of(count, wait=600, services=(), **keys):
     """Return a sweep on `lab` and `cloud`, which each hold one task.  `cloud` has the wait."""
-    group = Group("t", count=count, command="work", provider="lab", restart="never")
+    group = Group("t", count=count, command="work", provider="lab", restart="never", **keys)
     lab = ListedProvider("lab", group.shape, group.boot, parallel=1)
     cloud = replace(lab, provider="cloud", wait=timedelta(seconds=wait))
     return SteppingWorld(
-        ClusterShape(groups=[replace(group, providers=(lab, cloud))]),
+        ClusterShape(groups=[replace(group, providers=(lab, cloud)), *services]),
         providers=lambda now: [MemoryProvider(name, now=now) for name in ("lab", "cloud")],
     )
 
@@ -49,6 +49,16 @@ def test_a_queued_task_has_no_provider_and_waits_for_the_entries_that_may_take_i
         "works; raise its parallel = 1 for more",
         "opens in 9m if tasks still wait; a lower wait opens it sooner",
     ]
+
+
+def test_a_task_that_needs_an_address_waits_for_that_service():
+    service = Group("db", command="serve", provider="lab")
+    world = world_of(1, services=[service], env={"DB": "address:db-0"})
+    world.provider.script.create().refuse("sold out", times=None)
+
+    world.run(10)
+
+    assert world.cluster.status().nodes[-1].waits_for == "db-0 to be running"
 
 
 def test_an_entry_has_no_time_to_open_while_no_task_waits():
@@ -104,6 +114,7 @@ def test_an_entry_that_is_set_aside_has_its_error_and_no_task_waits_for_it():
 
     status = world.cluster.status()
     assert status.entries[0].state == "failing"
+    assert "`hosts resume lab`" in texts(status)[0]
     assert "127" in texts(status)[0]
     assert status.nodes[-1].waits_for == "room on cloud"
 
