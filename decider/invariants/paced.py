@@ -44,6 +44,7 @@ class Paced:
             limited = not differs or (is_whole and record.group_id in desired.max_unavailable)
             order = desired.shape.restarts.get(node_id), desired.shape.restart_lives.get(node_id)
             limited = limited and order != (node.attempt, EVICTED)
+            limited = limited and record.desired.provider not in desired.out_of_budget
             if limited and is_live(node) and (record.ready or may_run):
                 self._spared.add(node_id)
                 if runs and node.pending is None:

@@ -173,6 +173,16 @@ def test_the_low_budget_notification_is_sent_early_enough_for_the_user_to_increa
     assert (told(minutes_before + 1), told(minutes_before)) == ([], ["budget_low"])
 
 
+def test_the_end_of_the_rentals_and_the_later_end_of_the_run_are_each_sent_once():
+    deduplicator = Deduplicator()
+
+    def told(is_spent):
+        spend = SpendView(1.0, 0, 0, budget_total=1, is_spent=is_spent, rentals_ended=True)
+        return len([*deduplicator.passed(of_budget(spend), START)])
+
+    assert [told(False), told(False), told(True), told(True)] == [1, 0, 1, 0]
+
+
 def test_the_low_budget_notification_is_sent_once_and_again_as_soon_as_the_total_budget_changes():
     deduplicator = Deduplicator()
 
