@@ -24,6 +24,7 @@ def write(shop, *entries, count=1, command="true"):
         {table}
         [providers.other]
         {table}
+        [providers.process]
         env.TOKEN = "env:OTHER_TOKEN"
         [groups.t]
         provider = [{", ".join(entries)}]
@@ -70,7 +71,7 @@ def test_a_queued_task_that_may_run_on_this_computer_needs_it_to_stay_on(user, s
 
 
 def test_notifications_mask_the_secrets_of_every_entry(user, shop):
-    write(shop, SHOP, SHOP.replace("shop", "other"))
+    write(shop, SHOP, '"process"')
 
     mask = masking(load("cluster.toml").loaded)
 

@@ -173,5 +173,7 @@ def test_the_old_machine_of_an_unused_provider_is_destroyed_only_on_request(recl
     provider = MemoryProvider()
     make(provider, 1)
 
-    with take_over([provider], ClusterShape(7), reclaim=reclaim, standby=["memory"]).locks:
+    with take_over(
+        [provider], ClusterShape(7, groups=()), reclaim=reclaim, standby=["memory"]
+    ).locks:
         assert len(provider.list_leases(7)) == left

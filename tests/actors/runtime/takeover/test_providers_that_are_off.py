@@ -30,10 +30,10 @@ class Site(Keeping):
             calls().fail(OSError("it is off"), times=None)
 
     def await_tasks(self, count):
-        until(lambda: len(self.lives.running()) == count)
+        until(lambda: len(self.lives.running) == count)
 
     def finish_task(self):
-        until(lambda: any(map(self.exit, self.world.live())))
+        until(lambda: any(map(self.exit, self.world.live)))
 
 
 class Run(ExitStack):
