@@ -55,7 +55,7 @@ def test_a_run_ends_if_every_provider_refuses_it(user, shop, count):
     shop.knobs(quota=0)
     write(shop, SHOP, SHOP.replace("shop", "other"), count=count)
 
-    assert "the quota is used up" in user("up -d -y", 1)
+    assert "the quota is used up" in user("up -d -y", 2)
 
 
 def test_a_queued_task_that_may_run_on_this_computer_needs_it_to_stay_on(user, shop):
