@@ -1,0 +1,48 @@
+"""The monitors keep apart the entries of a job's list of providers."""
+
+from datetime import UTC, datetime
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.runtime.monitors.demand import RunDemand
+from cluster_reconciler.actors.runtime.monitors.images import GroupAt, Images
+from cluster_reconciler.actors.system.clock import SystemClock
+from cluster_reconciler.decider import ClusterState, expand_shape
+from cluster_reconciler.decider.transitions import fresh_node
+from cluster_reconciler.executors.named_inputs import left_out_of
+from cluster_reconciler.messages import BootSpec, ClusterShape, Lifecycle, RunNodeGroupSpec
+from cluster_reconciler.messages.group import ListedProvider
+
+JOB = BootSpec(start_swactor_command="train", lifecycle=Lifecycle(restart="never"))
+ALONE = RunNodeGroupSpec(run_id=7, group_id="t", role="t", count=2, provider="a", boot=JOB)
+ENTRIES = (
+    ListedProvider("a", ALONE.shape, JOB),
+    ListedProvider("b", ALONE.shape, replace(JOB, env_file=("/project/b.env",))),
+)
+SHAPE = ClusterShape(7, groups=[replace(ALONE, providers=ENTRIES)])
+
+
+def test_a_task_needs_a_slot_only_where_it_has_an_attempt():
+    desired = expand_shape(SHAPE)
+    task = fresh_node(1, desired.on(desired.nodes["t-0"], "b"), datetime.now(UTC))
+    demand = RunDemand(SystemClock(), lambda: desired, lambda: ClusterState(nodes={"t-0": task}))
+
+    needed = [(node, at) for node in desired.nodes for at in "ab" if demand.needs_slot(node, at)]
+
+    assert needed == [("t-0", "b")]
+
+
+def test_each_provider_keeps_its_own_image_also_when_a_job_gets_a_list():
+    shapes = [ClusterShape(7, groups=[ALONE])]
+    images = Images((), lambda: shapes[-1], None)
+    images.choose(GroupAt("t", "a"), "first", bool)
+    shapes.append(SHAPE)
+    images.choose(GroupAt("t", "b"), "second", bool)
+
+    chosen = [images.choose(GroupAt("t", at), "rebuilt", bool) for at in "ab"]
+
+    assert chosen == ["first", "second"]
+
+
+def test_a_snapshot_leaves_out_the_env_file_of_every_entry():
+    assert "/project/b.env" in left_out_of(SHAPE.groups[0], SHAPE)
