@@ -188,7 +188,7 @@ def _sources(file: LoadedShape, paths: Sequence[str]) -> object:
         with suppress(OSError):
             contents[path] = Path(path).read_bytes()
     named = []
-    for group in file.shape.groups:
+    for group in file.shape.on_each_provider():
         options, inputs = group.shape.options, lifecycle_of(group).inputs
         workdir = options.get("workdir", "").removesuffix(SAME_FOLDER)
         named += [options.get(COPY, ""), workdir, *inputs.values(), *group.boot.env_file]

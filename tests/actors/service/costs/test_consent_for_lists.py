@@ -3,6 +3,7 @@
 import pytest
 
 from tests.kits.control.customer import JOB, shop
+from tests.kits.waiting import until
 
 __all__ = ["shop"]
 
@@ -52,3 +53,24 @@ def test_a_stale_success_of_a_free_provider_is_quoted(user, shop):
     shown = declined(shop, "up --stale")
     assert ENTRY in shown
     assert "finished tasks" not in shown
+
+
+def test_a_takeover_or_resume_with_the_total_spent_rents_nothing(user, shop):
+    # given a run whose rented machine has used up the total, while a free task goes on
+    shop.knobs(price=3600)
+    write(shop, count=2, wait="0s", total=4)
+    shop.command("up -d --yes")
+    until(lambda: shop.orders and not shop.machines, "the total is spent")
+    orders = shop.orders
+
+    # when it is taken over, or resumed, then the quote has no machine to agree to
+    user.kill()
+    assert "rents no further machine" in user("up -d")
+    user("down")
+    assert "only the free providers" in user("plan --resume")
+    assert "rents no further machine" in user("up -d --resume")
+
+    # and only a higher total asks again
+    write(shop, count=2, wait="0s", total=50)
+    assert "may rent 2 machines" in shop.asked("apply", "n")[1]
+    assert shop.orders == orders
