@@ -133,7 +133,7 @@ def _recorded(
             if job.software and _is_of_last_try(held) and not software:
                 file = f"{home}/{origins.SOFTWARE}/{job.software}.json"
                 output.inform_escaped(f"the software is unknown: {file} is missing or damaged")
-            has_list = any(g.providers for g in start.record.groups if g.name == job.group)
+            has_list = any(g.has_had_list for g in start.record.groups if g.name == job.group)
             changed = _changed_since_checkpoint(job.made_from)
             return found, patch, changed, software or Software(), job.cost if has_list else None
     return label, "", [], Software(), None

@@ -79,6 +79,11 @@ class GroupRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     providers: tuple[str, ...] = ()
     """The names in the job's list of providers, if it has one."""
 
+    @property
+    def has_had_list(self) -> bool:
+        """Return whether the job lists providers, or has done so."""
+        return bool(self.providers or self.entries)
+
 
 class StartRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Describes one start of a run, which lasts from `up` until the run ends.

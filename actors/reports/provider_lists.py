@@ -20,7 +20,7 @@ from cluster_reconciler.messages import (
     ProviderKind,
     WaitKind,
 )
-from cluster_reconciler.messages.addresses import group_of, natural_order
+from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.group import ListedProvider
 
 _SET_ASIDE = frozenset({Availability.FAILING, Availability.BUDGET_SPENT})
@@ -36,10 +36,10 @@ class EntryStatus(Struct, frozen=True, gc=False):
     state: Availability
     opens_in: timedelta | None
     """The time until a closed or resting entry opens, if tasks go on waiting."""
-    machines: int
-    """The number of the job's tasks that have a machine here."""
+    running: tuple[LogicalNodeId, ...]
+    """The tasks whose commands are known to run here."""
     waiting: tuple[LogicalNodeId, ...]
-    """The tasks that have asked this provider for a machine, and have none yet."""
+    """The other tasks that it holds, beginning with those that have no machine yet."""
     last_error: str | None
     """The latest error of a task here, which may be over."""
     waits_for: str | None = None
@@ -55,9 +55,9 @@ def entries_of(
     """Yield the status of every entry.  `errors` has the latest error by group and provider."""
     for name, entries in desired.provider_lists.items():
         held = [n for n in state.nodes.values() if n.record.group_id == name and has_slot(n)]
+        held.sort(key=lambda node: (not lacks_machine(node), node.attempt))
         for entry in entries.values():
-            here = [node for node in held if node.record.desired.provider == entry.provider]
-            waiting = [node.record.logical_node_id for node in here if lacks_machine(node)]
+            here = [node.record for node in held if node.record.desired.provider == entry.provider]
             decided = _state_of(entry, name, state)
             yield EntryStatus(
                 group=name,
@@ -66,8 +66,8 @@ def entries_of(
                 wait=entry.wait,
                 state=decided.availability,
                 opens_in=_time_until(decided.until, now) if decided.until else None,
-                machines=len(here) - len(waiting),
-                waiting=tuple(sorted(waiting, key=natural_order)),
+                running=tuple(task.logical_node_id for task in here if task.ready),
+                waiting=tuple(task.logical_node_id for task in here if not task.ready),
                 last_error=errors.get((name, entry.provider)),
             )
 
@@ -113,12 +113,10 @@ def _any_of(names: list[ProviderKind]) -> str:
 def entry_text(entry: EntryStatus) -> str:
     """Say what the entry does, and if it takes no task, why not and what would change that."""
     error = f"; last error: {entry.last_error}" if entry.last_error else ""
-    opens = "works; takes further tasks" if entry.machines else "opens"
+    opens = "works; takes further tasks" if entry.running else "opens"
     match entry.state:
-        case Availability.OPEN:
-            return _activity(entry)
-        case Availability.AT_LIMIT:
-            return f"{_activity(entry)}; raise its parallel = {entry.parallel} for more"
+        case Availability.OPEN | Availability.AT_LIMIT:
+            return _activity(entry, error)
         case Availability.FULL if entry.waits_for:
             return f"full: {entry.waiting[0]} waits for {entry.waits_for}"
         case Availability.FULL:
@@ -140,9 +138,13 @@ def entry_text(entry: EntryStatus) -> str:
             assert_never(entry.state)
 
 
-def _activity(entry: EntryStatus) -> str:
-    if entry.machines:
+def _activity(entry: EntryStatus, error: str) -> str:
+    if entry.running and entry.state is Availability.AT_LIMIT:
+        return f"works; raise its parallel = {entry.parallel} for more"
+    if entry.running:
         return "works"
+    if entry.waits_for:
+        return f"holds {entry.waiting[0]}, which waits for {entry.waits_for}"
     if entry.waiting:
-        return f"asked: {entry.waiting[0]} waits for {entry.waits_for or 'its machine'}"
+        return f"holds {entry.waiting[0]}, which is starting or ending{error}"
     return "open, and has no task"

@@ -207,6 +207,7 @@ def headline(status: RunStatus) -> str:
 def status_lines(status: RunStatus) -> Iterator[str]:
     """Yield the output of `status`: the run's summary, its groups and its nodes."""
     run = status.run
+    has_entries = any(group.providers for group in status.groups)
     yield headline(status)
     yield from cost_lines(status)
     yield from warm_lines(status)
@@ -218,7 +219,7 @@ def status_lines(status: RunStatus) -> Iterator[str]:
         yield printable(f"first failure: {status.failure}")
     yield from (printable(text) for text in status.unfetched)
     if run.state == "ended":
-        if lists_providers(status):
+        if has_entries:
             yield from ("", _entries_table(status))
         yield from ("", *result_lines(status, condensed=False)) if jobs_of(status) else ()
         yield from _unlisted_part(status)
@@ -247,7 +248,7 @@ def status_lines(status: RunStatus) -> Iterator[str]:
         for g in status.groups
     ]
     yield from ("", table(("GROUP", "RUNNING", "PROVIDER"), groups), "")
-    if lists_providers(status):
+    if has_entries:
         yield from (_entries_table(status), "")
     going = [node for node in status.nodes if not node.result]
     if ended := tuple(node for node in status.nodes if node.result):

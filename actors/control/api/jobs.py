@@ -41,8 +41,8 @@ def jobs_of(status: RunStatus) -> list[NodeView]:
 
 
 def lists_providers(status: RunStatus) -> bool:
-    """Return whether some job lists providers, so that tables must show where each task is."""
-    return any(group.providers for group in status.groups)
+    """Return whether some job has listed providers, so that tables show where each task is."""
+    return any(group.has_had_list for group in status.groups)
 
 
 def warm_machines(status: RunStatus) -> list[NodeView]:

@@ -146,7 +146,7 @@ class EntryView(Struct, frozen=True):
     opens_in: float | None = None
     """The seconds until a closed or resting entry opens, if tasks go on waiting."""
     waits_for: str | None = None
-    """What a task that has asked it for a machine waits for, in the provider's own words."""
+    """What a task that it holds but does not run waits for, in the provider's own words."""
     last_error: str | None = None
 
 
@@ -182,6 +182,8 @@ class GroupView(Struct, frozen=True):
     """The variables of the `matrix` whose values name files."""
     providers: tuple[EntryView, ...] = ()
     """The entries of the job's list of providers, if it has one.  `provider` is then the first."""
+    has_had_list: bool = False
+    """Whether the job lists providers or has done so, so that its tasks may be on several."""
 
     def at_rest(self) -> "GroupView":
         """Return a copy without the states of its entries, which only hold while the run is up."""

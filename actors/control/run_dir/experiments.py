@@ -55,7 +55,7 @@ def experiments_table(
     with_series = bool(extremes_among(wanted))
     records = project_records(directory)
     rows, warnings, mixed = _rows(records, names, with_series)
-    has_list = any(group.providers for start in records.starts for group in start.record.groups)
+    has_list = any(g.has_had_list for start in records.starts for g in start.record.groups)
     table = table_of(
         project.name, rows, EXPERIMENT, [*faults, *warnings], wanted, with_provider=has_list
     )

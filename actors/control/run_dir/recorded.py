@@ -182,6 +182,7 @@ def _group_view(group: GroupRecord, project: str) -> GroupView:
         scalars=group.scalars,
         row_files=group.row_files.variables if group.row_files else (),
         providers=tuple(map(EntryView, group.providers)),
+        has_had_list=group.has_had_list,
     )
 
 

@@ -125,7 +125,12 @@ class ProviderNotices:
                 starts_alone=wait.starts_alone,
             )
 
+        silent = {key for key, (wait, _) in waits.items() if wait.unreachable}
+
         def explained(entry: EntryStatus) -> EntryStatus:
+            unheard = tuple(task for task in entry.running if (task, attempts.get(task)) in silent)
+            running = tuple(task for task in entry.running if task not in unheard)
+            entry = replace(entry, running=running, waiting=entry.waiting + unheard)
             key = next(((task, attempts.get(task)) for task in entry.waiting), None)
             return replace(entry, waits_for=waits[key][0].what) if key in waits else entry
 

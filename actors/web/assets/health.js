@@ -42,7 +42,7 @@ export function judged(status) {
     ...status.groups.find((group) => group.group === name),
     nodes: members.get(name),
   }));
-  const listsProviders = groups.some((group) => group.providers?.length);
+  const listsProviders = groups.some((group) => group.has_had_list);
   return { ...status, isLive, listsProviders, groups, urgent, tones: tally(urgent), problems: problemsOf(urgent) };
 }
 

@@ -83,6 +83,17 @@ def test_a_full_entry_gives_its_providers_error_or_else_the_wait_that_it_reports
     assert texts(notices.added_to(status))[0] == "full: t-0 waits for a free GPU"
 
 
+def test_an_entry_whose_machines_do_not_answer_is_not_said_to_work():
+    world = world_of(1)
+    notices = ProviderNotices(world.cluster.clock, lambda *_: None, lambda _: None)
+    world.run(10)
+
+    notices.waits(world.identity("t-0"), Wait("its host to answer", unreachable=True))
+
+    status = notices.added_to(world.cluster.status())
+    assert texts(status)[0] == "holds t-0, which waits for its host to answer"
+
+
 def test_a_move_is_an_event_and_never_shows_as_a_failure_or_a_restart():
     world = world_of(1, wait=20)
     world.provider.script.create().refuse("sold out", times=None)
