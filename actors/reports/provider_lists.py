@@ -12,7 +12,7 @@ from cluster_reconciler.actors.reports.waits import Wait, wait_for_named
 from cluster_reconciler.decider import ClusterState, ExpandedShape
 from cluster_reconciler.decider.addresses import address_of
 from cluster_reconciler.decider.lives.backlog import lacks_machine
-from cluster_reconciler.decider.state import Availability, Backlog, EntryState, has_slot
+from cluster_reconciler.decider.state import SET_ASIDE, Availability, Backlog, EntryState, has_slot
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.messages import (
     LogicalNodeId,
@@ -22,8 +22,6 @@ from cluster_reconciler.messages import (
 )
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.group import ListedProvider
-
-_SET_ASIDE = frozenset({Availability.FAILING, Availability.BUDGET_SPENT})
 
 
 class EntryStatus(Struct, frozen=True, gc=False):
@@ -46,7 +44,7 @@ class EntryStatus(Struct, frozen=True, gc=False):
     """What the first of the `waiting` tasks waits for, in the provider's own words."""
 
 
-def entries_of(
+def entry_statuses(
     state: ClusterState,
     desired: ExpandedShape,
     errors: Mapping[tuple[NodeGroupId, str], str],
@@ -92,7 +90,7 @@ def wait_for_provider(group: NodeGroupId, state: ClusterState, desired: Expanded
         availability = _state_of(entry, group, state).availability
         if availability is Availability.CLOSED:
             closed.append(entry.provider)
-        elif availability not in _SET_ASIDE:
+        elif availability not in SET_ASIDE:
             opened.append(entry.provider)
     if opened and closed:
         text = f"room on {_any_of(opened)}, or later on {_any_of(closed)}"

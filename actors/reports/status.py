@@ -17,7 +17,7 @@ from cluster_reconciler.actors.reports import location
 from cluster_reconciler.actors.reports.changes import Changes, Stall, on_trial
 from cluster_reconciler.actors.reports.life_status import Lives
 from cluster_reconciler.actors.reports.money import spend_of, wait_for_budget
-from cluster_reconciler.actors.reports.provider_lists import EntryStatus, entries_of
+from cluster_reconciler.actors.reports.provider_lists import EntryStatus, entry_statuses
 from cluster_reconciler.actors.reports.reasons import cause_of
 from cluster_reconciler.actors.reports.unlisted import NONE_UNLISTED, Unlisted
 from cluster_reconciler.actors.reports.waits import (
@@ -354,7 +354,7 @@ def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
         failure=lives.first_failure(),
         spend=spend_of(listed_state, desired.shape, now),
         on_trial=trials,
-        entries=tuple(entries_of(listed_state, desired, _last_errors(notes, desired), now)),
+        entries=tuple(entry_statuses(listed_state, desired, _last_errors(notes, desired), now)),
     )
 
 

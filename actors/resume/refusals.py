@@ -13,7 +13,6 @@ from cluster_reconciler.actors.resume.progress import (
     results_under_old_name,
 )
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
-from cluster_reconciler.decider.budget import outlasts_budget
 from cluster_reconciler.messages import ClusterShape
 from cluster_reconciler.messages.freshness import Running
 from cluster_reconciler.messages.start_mode import Mode
@@ -46,7 +45,7 @@ def check_budget(shape: ClusterShape, history: History, mode: Mode, wording: Wor
 
     A shape in which a job lists providers is not refused, because it goes on with the free ones.
     """
-    if is_total_spent(shape, history) and not outlasts_budget(shape):
+    if is_total_spent(shape, history) and not shape.lists_providers:
         last = history.starts[-1].record
         spent = SpendView(spent_in(history.starts), 0, 0, budget_total=last.budget_total)
         raise BudgetUsedUp(advice.budget_is_spent(spent, mode, wording))

@@ -194,11 +194,6 @@ class FirstContact:
             forget_used(self._store)  # Without the note, a takeover doubts each stored attempt.
 
 
-def lists_providers(shape: ClusterShape) -> bool:
-    """Return whether some job of the shape lists providers."""
-    return any(group.providers for group in shape.groups)
-
-
 def noted_as_used(store: Path) -> set[str] | None:
     """Return the providers that the run with this state file has used, or None if unknown."""
     try:

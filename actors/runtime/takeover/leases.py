@@ -21,7 +21,7 @@ from cluster_reconciler.actors.runtime.errors import (
     StartFailed,
     named_leftover,
 )
-from cluster_reconciler.actors.runtime.takeover.first_contact import FirstContact, lists_providers
+from cluster_reconciler.actors.runtime.takeover.first_contact import FirstContact
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.store.first_state import FirstState
 from cluster_reconciler.executors.capabilities import by_kind
@@ -98,7 +98,7 @@ def take_over(
     with ExitStack() as locks:
         lock_run(providers, run_id, locks)
         contact = None
-        if lists_providers(shape) and not reclaim:
+        if shape.lists_providers and not reclaim:
             contact = FirstContact(providers, run_id)
             contact.ask_unused(standby)
             contact.await_one_for_each_group(shape, LISTING_TIMEOUT)

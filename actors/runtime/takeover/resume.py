@@ -27,7 +27,6 @@ from cluster_reconciler.actors.runtime.shape_edits import DEFAULT_RUN
 from cluster_reconciler.actors.runtime.takeover.first_contact import (
     FirstContact,
     Leases,
-    lists_providers,
     noted_as_used,
 )
 from cluster_reconciler.actors.runtime.takeover.leases import (
@@ -230,7 +229,7 @@ def _first_contact(
 ) -> FirstContact | None:
     """Find out which providers the run has used, or return None if no job lists providers."""
     noted = noted_as_used(store.path)
-    if noted is None and not lists_providers(shape):
+    if noted is None and not shape.lists_providers:
         return None
     used = set(noted or ())
     if noted is None and (is_damaged or store.loss):

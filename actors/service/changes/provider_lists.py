@@ -3,7 +3,7 @@
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 
-from cluster_reconciler.actors.shapes.comparison import Placement
+from cluster_reconciler.actors.shapes.comparison import PlacedTask
 from cluster_reconciler.actors.shapes.plans import PlanReport
 from cluster_reconciler.actors.system.text import listed, printable
 from cluster_reconciler.decider import ManagedNode
@@ -13,10 +13,10 @@ from cluster_reconciler.messages import ClusterShape, LogicalNodeId
 _Nodes = Mapping[LogicalNodeId, ManagedNode]
 
 
-def placements(nodes: _Nodes) -> dict[str, Placement]:
+def placed_tasks(nodes: _Nodes) -> dict[str, PlacedTask]:
     """Return the provider of each node that has had an attempt."""
     return {
-        name: Placement(node.record.desired.provider, bool(node.life and node.life.is_done))
+        name: PlacedTask(node.record.desired.provider, bool(node.life and node.life.is_done))
         for name, node in nodes.items()
     }
 

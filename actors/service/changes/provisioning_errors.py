@@ -9,7 +9,7 @@ from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.system.text import listed, one_line
-from cluster_reconciler.decider.state import Availability
+from cluster_reconciler.decider.state import SET_ASIDE
 from cluster_reconciler.messages import NodeGroupId, NodeIntent, NodeStage, Step, WaitKind
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.codes import FOR_CAPACITY
@@ -23,7 +23,6 @@ LOOK_S = 0.5
 
 _Entry = tuple[int, NodeGroupId, str]
 """One provider in a job's list: the shape's generation, the job and the provider."""
-_SET_ASIDE = {Availability.FAILING, Availability.BUDGET_SPENT}
 
 
 class _ProvisioningError(Struct, frozen=True):
@@ -149,7 +148,7 @@ class ProvisioningErrors:
             entry.group
             for entry in status.entries
             if (status.generation, entry.group, entry.provider) not in self._refusing
-            and entry.state not in _SET_ASIDE
+            and entry.state not in SET_ASIDE
         }
 
     def _failing(self, status: ClusterStatus) -> dict[str, _ProvisioningError]:
