@@ -259,3 +259,16 @@ def test_a_task_that_waits_at_a_free_provider_does_not_shorten_the_machines_time
     world.exit("g-0")
 
     assert world.seconds_left() == pytest.approx(3600, abs=5)
+
+
+def test_a_spent_budget_lets_a_command_finish_on_a_free_provider_that_has_left_the_list():
+    world = Mixed(sweep())
+    only_paid = (sweep(providers=("cloud",)),)
+    world.cluster.update_desired(replace(world.cluster.desired, groups=only_paid, generation=2))
+
+    world.run(2 * HOUR)
+
+    assert world.places == {"g-0": "memory"}
+
+    world.exit("g-0")
+    assert world.spend.is_spent
