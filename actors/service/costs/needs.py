@@ -246,9 +246,11 @@ def _needs_of_list(
     """Yield a need for each paid entry of the group's list, and each former one with machines.
 
     Each entry may get any unfinished task: one that runs elsewhere may lose its machine, and
-    `start` brings back a stopped one without a quote.
+    `start` brings back a stopped one without a quote.  A failed task may get its tries back once
+    another has succeeded elsewhere.
     """
     done = set[str]()
+    failed = set[str]()
     kept: dict[str, dict[str, float | None]] = {name: {} for name in shape.providers_so_far(group)}
     for provider, own in kept.items():
         for spec in shape.specs_of(shape.group_on(group, provider)):
@@ -257,11 +259,13 @@ def _needs_of_list(
                 continue
             if node.stays_done(spec):
                 done.add(spec.logical_node_id)
+                if not node.has_succeeded:
+                    failed.add(spec.logical_node_id)
             elif node.keeps_machine(spec):
                 own[spec.logical_node_id] = node.price
     done.update(shape.cancelled)
     unfinished = [task for task in shape.tasks_of(group) if task not in done]
-    tasks = unfinished or [*shape.tasks_of(group)]
+    tasks = [*unfinished, *sorted(failed)] if unfinished else [*shape.tasks_of(group)]
     waits = {str(entry.provider): entry.wait for entry in group.providers}
     for provider, own in kept.items():
         if provider not in paid or not tasks:

@@ -207,3 +207,12 @@ def test_the_conformance_checks_use_the_settings_of_the_chosen_entry():
     assert "$0.45 at most" in prepare(loaded, None, 5, [], TIME_LIMIT, entry="cheap").quote.lines[1]
     said = run_verb("doctor", "--conformance", "--spend", "0.01", "--provider", "dear")
     assert "too little for machines of $2.00" in said.err
+
+
+def test_failed_tasks_are_quoted_while_another_task_may_still_earn_them_a_try():
+    old = sweep(FREE, group="count = 3")
+    failed = [Known(task(old, index, "process").spec, None, is_done=True) for index in (0, 1)]
+
+    quote = change(old, sweep(FREE, DEAR, group="count = 3"), *failed)
+
+    assert quote.machines == 2
