@@ -107,6 +107,10 @@ PROOFS = {
         """tests.proofs.simulation --nights --kills --seeds 10000 --first SEED --workers N
         tests.proofs.simulation.nights.passes --first SEED""",
     ),
+    "lists": Proof(
+        "jobs that list free, queueing, paid and broken providers, with kills, budgets and edits",
+        "tests.proofs.simulation --lists --seeds 2000 --first SEED --workers N",
+    ),
     "days": Proof(
         "a user's days of edits, starts, kills and moves, with real local jobs",
         "tests.proofs.days --first SEED",
@@ -215,6 +219,7 @@ PROOFS = {
     "night-costs": Proof("what lost machines and finished jobs cost", "tests.proofs.night_costs"),
     "grid": Proof("grids on reused machines, with faults", "tests.proofs.grid --seed SEED"),
     "bad-market": Proof("a real training on a market with faults", "tests.proofs.bad_market"),
+    "list-costs": Proof("what a list of providers costs", "tests.proofs.provider_list_costs"),
     "list-sweep": Proof("a real sweep on four providers", "tests.proofs.provider_list_sweep"),
     "nodes": Proof("real nodes on this machine, and what must not grow", "tests.proofs.checks all"),
 }

@@ -27,6 +27,8 @@ from tests.proofs.simulation.jobs import pools
 from tests.proofs.simulation.jobs import world as jobs_world
 from tests.proofs.simulation.jobs.schedule import KINDS, Scenario, draw_jobs
 from tests.proofs.simulation.kills import KILL, with_kills
+from tests.proofs.simulation.lists import laws as list_laws
+from tests.proofs.simulation.lists.schedule import Listed, draw_listed
 from tests.proofs.simulation.nights.laws import SEEN
 from tests.proofs.simulation.nights.schedule import Night, draw_night
 from tests.proofs.simulation.running import Mode, run, shrink
@@ -40,7 +42,9 @@ FAILURES_SHOWN = 5
 
 def main(arguments=None):
     asked = _parser().parse_args(arguments)
-    asked.jobs |= asked.budget or asked.nights or asked.pools
+    if asked.lists and (asked.kills or asked.budget or asked.nights or asked.pools):
+        _parser().error("--lists draws its own kills and budgets; give it alone")
+    asked.jobs |= asked.budget or asked.nights or asked.pools or asked.lists
     if asked.pools and asked.nights:
         _parser().error("the machines of --nights take no turns; leave out --pools")
     logger.disable("cluster_reconciler")  # Thousands of scripted failures, each with a traceback.
@@ -83,6 +87,7 @@ def _parser():
     add("--budget", action="store_true", help="as --jobs, on rented machines under a budget")
     add("--nights", action="store_true", help="as --jobs, with long absences and checkpoints")
     add("--pools", action="store_true", help="as --jobs or --budget, and tasks reuse machines")
+    add("--lists", action="store_true", help="jobs list providers; with kills, budgets and edits")
     add("--workers", type=number, default=1, help="processes (1)")
     add("--mode", choices=list(Mode), help="one mode only")
     add("--digest", action="store_true", help="and print one fingerprint of all traces")
@@ -105,6 +110,8 @@ def _live(asked, keep, seed_and_mode):
         life = draw(seed, asked.nodes)
     else:
         drawn = draw_rented if asked.budget else draw_night if asked.nights else draw_jobs
+        if asked.lists:
+            drawn = draw_listed
         life = pools.draw_pooled(seed, drawn) if asked.pools else drawn(seed)
         life = replace(life, traced=life.traced and not asked.digest)  # A cluster has one sink.
     return run(with_kills(life) if asked.kills else life, mode, digest=asked.digest, **options)
@@ -112,6 +119,7 @@ def _live(asked, keep, seed_and_mode):
 
 def _report(asked, outcomes, keep=None):
     laws = LAWS * asked.budget + (*SEEN,) * asked.nights + pools.SEEN * asked.pools
+    laws += list_laws.SEEN * asked.lists
     totals, begun, interrupted = Totals(jobs=asked.jobs, laws=laws), time.monotonic(), False
     try:
         for outcome in outcomes:
@@ -192,6 +200,8 @@ def replay_command(outcome, keep=None, nodes=None):
     )
     size += " --pools" * (isinstance(outcome.life, Scenario) and outcome.life.is_pooled)
     size += " --kills" * any(move.kind == KILL for move in outcome.life.moves)
+    if isinstance(outcome.life, Listed):
+        size = " --lists"
     kept = f" --keep '{','.join(keep)}'" if keep is not None else ""
     return f"{COMMAND} --seed {outcome.life.seed}{size} --mode {outcome.mode}{kept}"
 

@@ -24,6 +24,9 @@ from tests.proofs.simulation.jobs.oracle import JobsOracle
 from tests.proofs.simulation.jobs.schedule import Scenario
 from tests.proofs.simulation.jobs.world import JobsWorld
 from tests.proofs.simulation.kills import KILL, KilledWorld
+from tests.proofs.simulation.lists import liveness as lists_liveness
+from tests.proofs.simulation.lists.schedule import Listed
+from tests.proofs.simulation.lists.world import ListOracle, ListWorld
 from tests.proofs.simulation.nights.schedule import Night
 from tests.proofs.simulation.nights.world import NightOracle, NightWorld
 from tests.proofs.simulation.oracle import Oracle
@@ -112,6 +115,8 @@ def _parts(life):
     """Its world, its oracle, and what shows its liveness."""
     if isinstance(life, budget.Rented):
         return budget.RentedWorld, JobsOracle, budget.show
+    if isinstance(life, Listed):
+        return ListWorld, ListOracle, lists_liveness.show
     if isinstance(life, Night):
         return NightWorld, NightOracle, jobs_liveness.show
     if isinstance(life, Scenario):

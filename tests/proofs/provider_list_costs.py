@@ -1,0 +1,206 @@
+"""Measure what it costs a sweep to list several providers.
+
+simulated  200 tasks of mixed lengths on three free providers, against one queue for their machines
+real       60 tasks of 5 s on two local slots and two SSH hosts, beside GNU parallel
+planning   the driver's CPU time for each job that ends among 10 000, against one provider
+
+The exit code is 1 if an aim is missed.
+"""
+
+import os
+import random
+import shutil
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from datetime import timedelta
+from functools import partial
+
+from loguru import logger
+from msgspec.structs import replace
+
+from cluster_reconciler import messages as msg
+from cluster_reconciler.actors.testing.world import SteppingWorld
+from cluster_reconciler.executors.providers.memory import MemoryProvider
+from cluster_reconciler.executors.providers.ssh.placement import PAUSE_S
+from cluster_reconciler.messages.group import ListedProvider
+from tests.kits.ssh.hosts import Lab
+from tests.proofs.command_line import parser_of
+
+ROOMS = {"desk": 2, "lab": 4, "attic": 6}
+MACHINES = sum(ROOMS.values())
+LENGTHS_S = (10, 30, 60, 120, 600)
+TASKS = 60
+TASK_S = 5
+IDEAL_S = TASKS * TASK_S / 4
+
+
+class Hosts(MemoryProvider):
+    """Says that it is full as SSH hosts do, and is asked again as soon."""
+
+    def __init__(self, name, room, now, started):
+        super().__init__(name, now=now)
+        self.capacity = room
+        self._started = started
+
+    def prepare_lease(self, identity, spec, price_max):
+        if self.world.size < self.capacity:
+            return None
+        return msg.CreateDeferred(timedelta(seconds=PAUSE_S), is_full=True)
+
+    def start_bootstrap(self, session, context):
+        super().start_bootstrap(session, context)
+        self._started(self, context.identity)
+
+
+class Sweep(SteppingWorld):
+    """Runs tasks of the given lengths without the checks of invariants, as in production.
+
+    Only the single provider gets a `parallel`.  A list must find out how much room there is.
+    """
+
+    def __init__(self, lengths, *, is_listed):
+        self._lengths = lengths
+        self.ended = 0
+        self.driver_s = 0.0
+        boot = msg.BootSpec(start_swactor_command="run", lifecycle=msg.Lifecycle(restart="never"))
+        group = msg.RunNodeGroupSpec(1, "t", "worker", len(lengths), "desk", boot=boot)
+        if is_listed:
+            rooms = ROOMS
+            entries = tuple(ListedProvider(name, group.shape, boot) for name in rooms)
+            group = replace(group, providers=entries)
+        else:
+            rooms = {"desk": MACHINES}
+            group = replace(group, parallel=MACHINES)
+        super().__init__(
+            msg.ClusterShape(1, 1, (group,)),
+            providers=lambda now: [Hosts(*room, now, self._started) for room in rooms.items()],
+        )
+        driver = self.cluster._driver
+        driver._guard = None
+        driver.planning._always = False
+        driver.handle = partial(self._timed, driver.handle)
+
+    def check(self):
+        pass
+
+    def _timed(self, handle, *arguments):
+        begun = time.process_time()
+        outputs = handle(*arguments)
+        self.driver_s += time.process_time() - begun
+        return outputs
+
+    def _started(self, provider, identity):
+        index = int(identity.node.removeprefix("t-"))
+        self.after(self._lengths[index], partial(self._end, provider, identity))
+
+    def _end(self, provider, identity):
+        self.ended += provider.exit(identity)
+
+    def seconds_until(self, ended):
+        return self.run_until(lambda: self.ended >= ended, within=86_400)
+
+
+def simulated(turns):
+    ratios = []
+    for seed in range(turns):
+        chance = random.Random(seed)
+        lengths = [chance.choice(LENGTHS_S) * chance.uniform(0.5, 1.5) for _ in range(200)]
+        listed = Sweep(lengths, is_listed=True).seconds_until(len(lengths))
+        single = Sweep(lengths, is_listed=False).seconds_until(len(lengths))
+        print(f"  three providers {listed:.0f} s, one queue {single:.0f} s")
+        ratios.append(listed / single)
+    return statistics.median(ratios)
+
+
+def planning(turns):
+    """Time all that the driver does for 200 tasks, also for the requests that find no room."""
+    chance = random.Random(0)
+    lengths = [chance.uniform(0.5, 1.5) for _ in range(10_000)]
+    sweeps = [Sweep(lengths, is_listed=True), Sweep(lengths, is_listed=False)]
+
+    def milliseconds(sweep):
+        sweep.seconds_until(MACHINES)
+        sweep.driver_s = 0.0
+        sweep.seconds_until(sweep.ended + 200)
+        return sweep.driver_s / 200 * 1000
+
+    ratios = []
+    for _ in range(turns):
+        listed, single = map(milliseconds, sweeps)
+        print(f"  for each job: three providers {listed:.2f} ms, one provider {single:.2f} ms")
+        ratios.append(listed / single)
+    return statistics.median(ratios)
+
+
+def real(turns):
+    ratios = []
+    for _ in range(turns):
+        with tempfile.TemporaryDirectory() as folder, Lab(folder) as lab:
+            hosts = [lab.host().name for _ in range(2)]
+            ratios.append(_time_ours(lab, hosts) / IDEAL_S)
+            if shutil.which("parallel"):
+                _time_parallel(lab, hosts)
+            else:
+                print("  GNU parallel is not installed")
+    return statistics.median(ratios)
+
+
+def _time_ours(lab, hosts):
+    (lab.folder / "cluster.toml").write_text(
+        f"[providers.ssh]\nhosts = {hosts}\nslots = 1\nssh_config = 'config'\n"
+        f"[groups.t]\ncount = {TASKS}\nrestart = 'never'\ncommand = '{_task(lab)}'\n"
+        "provider = [{ name = 'process', parallel = 2 }, 'ssh']\n"
+    )
+    return _time(lab, "up", [sys.executable, "-m", "cluster_reconciler", "up"])
+
+
+def _time_parallel(lab, hosts):
+    logins = ",".join(["2/:", *(f"1/{host}" for host in hosts)])
+    words = ["parallel", "--ssh", f"ssh -F {lab.config}", "--sshlogin", logins, "-N0", _task(lab)]
+    return _time(lab, "GNU parallel", [*words, ":::", *map(str, range(TASKS))])
+
+
+def _task(lab):
+    return f"sleep {TASK_S} && echo done >> {lab.folder}/done"
+
+
+def _time(lab, name, words):
+    """Time a whole command, with its start and its logins."""
+    state = tempfile.mkdtemp(dir=lab.folder)
+    own = {"XDG_STATE_HOME": state, "PARALLEL_HOME": state}
+    (lab.folder / "done").write_text("")
+    begun = time.monotonic()
+    done = subprocess.run(
+        words, cwd=lab.folder, env=os.environ | own, capture_output=True, text=True, check=False
+    )
+    seconds = time.monotonic() - begun
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert (lab.folder / "done").read_text() == "done\n" * TASKS
+    assert seconds >= IDEAL_S, f"{name} has used more than four slots"
+    print(f"  {name}: {seconds:.1f} s, {seconds / IDEAL_S:.2f} times {IDEAL_S:.0f} s", flush=True)
+    return seconds
+
+
+PARTS = {"simulated": (simulated, 1.05), "real": (real, 1.15), "planning": (planning, 1.5)}
+
+
+def main():
+    parser = parser_of(".provider_list_costs", __doc__)
+    parser.add_argument("part", nargs="?", choices=PARTS, help="only this one")
+    parser.add_argument("--turns", type=int, default=3, help="the median of so many counts (3)")
+    options = parser.parse_args()
+    logger.disable("cluster_reconciler")
+    has_missed = False
+    for name in [options.part] if options.part else PARTS:
+        measure, aim = PARTS[name]
+        ratio = measure(options.turns)
+        print(f"{name}: {ratio:.3f}, aim {aim}", flush=True)
+        has_missed |= ratio > aim
+    return int(has_missed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

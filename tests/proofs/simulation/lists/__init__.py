@@ -1,0 +1,1 @@
+"""Simulates jobs that list several providers.  `tests/proofs/README.md` has the laws."""
