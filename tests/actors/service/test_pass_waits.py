@@ -53,6 +53,7 @@ def notify(folder, monkeypatch):
         desired = Mock(is_spent=False, stalled_waits=lambda: pass_waits.stalled(folder.path))
         desired.cluster.is_draining = False
         desired.cluster.status().stalled = ()
+        desired.cluster.status().entries = ()
         desired.cluster.internals.subscriptions.reader().get.side_effect = [events, ()]
         monkeypatch.setattr(notifier, "Outbox", Mock())
         monkeypatch.setattr(notifier, "masking", lambda _: str)
