@@ -116,7 +116,7 @@ FAULTS = {
     wait_on_through_a_break: ("before its wait", 21),
     read_the_list_backwards: ("passes over", 1),
     move_no_task: ("tasks never end", 1),
-    await_an_answer_for_ever: ("stay queued", 0),
+    await_an_answer_for_ever: ("stay queued", 1358),
     refund_no_try: ("by a broken provider alone", 16),
     forget_the_tries: ("a failed try back", 4),
     forget_the_code: ("other code", 23),
