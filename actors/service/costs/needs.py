@@ -50,8 +50,8 @@ class Known(Struct, frozen=True, gc=False):
         return not self.is_done and change_between(self.spec, spec) is not SpecChange.NEW_MACHINE
 
 
-class Listing(Struct, frozen=True):
-    """What limits an entry of a list of providers, apart from its own `parallel`."""
+class EntryLimits(Struct, frozen=True):
+    """Holds what limits an entry of a list of providers, apart from its own `parallel`."""
 
     wait: timedelta
     parallel: float
@@ -78,7 +78,7 @@ class Need(Struct, frozen=True):
     """
     waiting: tuple[str, ...]
     """The names of the group's nodes that still need a machine, now or after other jobs finish."""
-    listing: Listing | None = None
+    entry: EntryLimits | None = None
     """None if the group has never had a list, or if the provider has left it."""
 
     @property
@@ -89,7 +89,7 @@ class Need(Struct, frozen=True):
     @property
     def name(self) -> str:
         """Return the group's name for messages, with the provider if the group lists several."""
-        return " on ".join(self.key) if self.listing else self.group.group_id
+        return " on ".join(self.key) if self.entry else self.group.group_id
 
     @property
     def machines(self) -> int:
@@ -106,13 +106,13 @@ class Need(Struct, frozen=True):
 
     def allows_more_than(self, old: "Need | None") -> bool:
         """Return whether an edit adds this entry to a list, or lets it rent sooner or more."""
-        if self.listing is None:
+        if self.entry is None:
             return False
-        if old is None or old.listing is None:
+        if old is None or old.entry is None:
             return True
         return (
-            self.listing.wait < old.listing.wait
-            or self.listing.parallel > old.listing.parallel
+            self.entry.wait < old.entry.wait
+            or self.entry.parallel > old.entry.parallel
             or (self.group.parallel or inf) > (old.group.parallel or inf)
         )
 
@@ -122,10 +122,10 @@ class Need(Struct, frozen=True):
             return False
         if old is None or old.group.shape != self.group.shape:
             return True
-        if old.listing and not self.listing:
+        if old.entry and not self.entry:
             return True
-        if old.listing and old.listing.is_finished and self.listing:
-            return not self.listing.is_finished
+        if old.entry and old.entry.is_finished and self.entry:
+            return not self.entry.is_finished
         return self.machines > old.machines or not {*self.waiting} <= {*old.waiting}
 
 
@@ -135,8 +135,8 @@ def new_machines(needs: Collection[Need]) -> int:
     for need in needs:
         name = need.group.group_id
         machines[name] += need.machines
-        if need.listing:
-            machines[name] = min(machines[name], need.listing.at_once)
+        if need.entry:
+            machines[name] = min(machines[name], need.entry.at_once)
     return machines.total()
 
 
@@ -274,7 +274,7 @@ def _needs_of_list(
         if provider in group.provider_names:
             waiting = tuple(task for task in tasks if task not in own)
             wait = waits.get(provider, timedelta(0))
-            listing = Listing(wait, group.parallel or inf, len(tasks), not unfinished)
-            yield Need(alone, tuple(own.values()), waiting, listing)
+            entry = EntryLimits(wait, group.parallel or inf, len(tasks), not unfinished)
+            yield Need(alone, tuple(own.values()), waiting, entry)
         elif own:
             yield Need(alone, tuple(own.values()), ())
