@@ -40,7 +40,7 @@ from cluster_reconciler.actors.runtime.provenance import Provenance
 from cluster_reconciler.actors.runtime.receiver import EventDelivery, Receiver
 from cluster_reconciler.actors.runtime.snapshots import with_left_out
 from cluster_reconciler.actors.runtime.subscriptions import Subscriptions
-from cluster_reconciler.actors.runtime.takeover.first_contact import POLL, forget_used
+from cluster_reconciler.actors.runtime.takeover.first_contact import POLL, FirstContact, forget_used
 from cluster_reconciler.actors.runtime.takeover.leases import Resumed, Takeover
 from cluster_reconciler.actors.runtime.wall_clock import WallClock
 from cluster_reconciler.actors.store.file import RunStore
@@ -164,6 +164,8 @@ class Assembly:
         self._know_exit_codes = by_kind(providers, lambda can: can.exit_codes)
         self._hear_amendments = by_kind(providers, lambda can: can.amendments)
         self._swarm, self._takeover, self._settings = swarm, takeover, settings
+        self._contact = takeover.contact or FirstContact(providers, shape.run_id)
+        self._first_providers = shape.provider_names()
         self.clock = SystemClock()
         self._wall = WallClock(self.clock)
         resumed, now = takeover.resumed, self.clock.now()
@@ -251,11 +253,13 @@ class Assembly:
 
     def _awaits_contact(self, provisioner: Provisioner, create: CreateLease) -> bool:
         """Return whether a new order must wait for its provider's answer.  Raises CallFailed."""
-        contact = self._takeover.contact
+        provider = create.spec.provider
+        has_list = create.spec.group_id in self.driver.desired.provider_lists
+        is_newly_listed = has_list and provider not in self._first_providers
         only_looks = create.adopt_only or provisioner.lease.unresolved or provisioner.lease.known
-        if contact is None or only_looks:
+        if only_looks or not (self._takeover.contact or is_newly_listed):
             return False
-        return not contact.may_order(create.spec.provider, provisioner.identity)
+        return not self._contact.may_order(provider, provisioner.identity)
 
     def _changed(self, touched: set[LogicalNodeId]) -> None:
         self.recorder.look(touched)  # First, because the store may forget what has changed.

@@ -44,12 +44,15 @@ class Run(ExitStack):
         self.home = Site("home")
         self.callback(self.lab.script.clear)
 
-    def start(self, count=2):
+    def shape(self, count):
         group = RunNodeGroupSpec(
             run_id=7, group_id="t", role="t", count=count, provider="lab", boot=JOB
         )
         entries = tuple(ListedProvider(name, group.shape, JOB, 1) for name in ("lab", "home"))
-        shape = ClusterShape(7, groups=[replace(group, providers=entries)])
+        return ClusterShape(7, groups=[replace(group, providers=entries)])
+
+    def start(self, count=2, shape=None):
+        shape = shape or self.shape(count)
         providers = [self.lab, self.home]
         cluster = Cluster.start(
             shape, providers=providers, retry=QUICK, store=self.store, debug_invariants=True
@@ -101,6 +104,20 @@ def test_a_provider_is_used_once_it_is_back(run):
     run.lab.script.clear()
 
     run.lab.await_tasks(1)
+
+
+def test_a_list_that_an_edit_brings_loses_no_task_to_a_provider_that_is_off(run):
+    [job] = run.shape(count=1).groups
+    cluster = run.start(shape=ClusterShape(7, groups=[job.on("home")]))
+    run.home.await_tasks(1)
+    run.lab.switch_off()
+
+    cluster.update_desired(run.shape(count=2))
+    run.home.finish_task()
+    run.home.finish_task()
+
+    cluster.wait_finished(DEADLINE_S)
+    assert run.home.world.creations() == 2
 
 
 def test_the_start_fails_if_all_providers_of_a_job_are_off(run):
