@@ -261,7 +261,7 @@ class _Survey:
     def _state_of(self, entry: _Entry) -> EntryState:
         """Return whether the entry takes a task, or else the first reason why it does not."""
         now = self._now
-        opens_at = self._since and later(self._since, entry.wait)
+        opens_at = self._opens_at(entry)
         if entry.provider in self._out_of_budget:
             return EntryState(Availability.BUDGET_SPENT)
         if entry.provider in self._set_aside:
@@ -275,6 +275,17 @@ class _Survey:
         if entry.parallel is not None and entry.places() <= 0:
             return EntryState(Availability.AT_LIMIT)
         return EntryState(Availability.OPEN)
+
+    def _opens_at(self, entry: _Entry) -> datetime | None:
+        """Return when the entry's `wait` is over, or None if no task waits."""
+        if self._since is None:
+            return None
+        opens_at = later(self._since, entry.wait)
+        taken_over_at = self._old.taken_over_at
+        if taken_over_at is None or entry.asking:  # Closing it would dismiss those tasks.
+            return opens_at
+        # Tasks may have ended unseen, so the earlier entries get time to show that they have room.
+        return max(opens_at, later(taken_over_at, min(entry.wait, ANSWER_TIME)))
 
     def _that_are(self, availability: Availability) -> list[_Entry]:
         return [e for e in self._entries if self._states[e.provider].availability is availability]

@@ -276,3 +276,18 @@ def test_a_run_with_moves_and_refunds_replays(tmp_path):
 
     assert {*world.states.values()} == {"succeeded"}
     proved(tmp_path / "trace")
+
+
+@pytest.mark.parametrize(("has_ended", "rented"), [(True, []), (False, ["g-1"])])
+def test_a_late_takeover_rents_only_if_the_free_machine_is_still_busy(has_ended, rented):
+    world = Several(sweep(2, entry("memory", 1), entry("spot", 1, wait=600)))
+    world.run(10)
+
+    world.take_over(down=3600)
+    world.run(5)
+    if has_ended:
+        world.exit("g-0")
+    world.run(120)
+
+    assert world.on("spot") == rented
+    assert len(world.at["spot"].ledger) == len(rented)
