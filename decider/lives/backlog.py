@@ -197,6 +197,10 @@ class _Entry:
         has_queue = task.record.lease is not None
         return Rest(later(start, length), self.machines, self.times_left + 1, has_queue)
 
+    def is_starting(self) -> bool:
+        """Return whether a task here has yet to begin, as on a machine that boots."""
+        return any(is_live(task) and life_of(task).began_at is None for task in self.attempts)
+
     def places(self) -> int:
         """Return how many more attempts the entry may hold."""
         if self.parallel is None:
@@ -240,7 +244,9 @@ class _Survey:
         self._set_aside = self._blamed({*group.provider_names} - desired.out_of_budget)
         self._states = {entry.provider: self._state_of(entry) for entry in self._entries}
         # Only a task on another provider can show whether the job or a doubted one is at fault.
-        if any(entry.provider not in old.doubted for entry in self._that_are(Availability.OPEN)):
+        starting = [entry for entry in self._that_are(Availability.AT_LIMIT) if entry.is_starting()]
+        witnesses = self._that_are(Availability.OPEN) + starting
+        if any(entry.provider not in old.doubted for entry in witnesses):
             self._set_aside |= old.doubted
             self._states = {entry.provider: self._state_of(entry) for entry in self._entries}
 

@@ -130,6 +130,16 @@ def test_a_slow_machine_is_not_left_once_it_is_rented_or_placed():
     assert world.cluster.state.next_attempt_id == 3
 
 
+def test_a_broken_provider_does_not_take_the_queue_while_another_machine_boots():
+    world = Several(sweep(9, entry("desk", 3), entry("spot", 1), retries=0), desk=3)
+    world.at["spot"].script.lookup().not_yet(looks=None)
+    world.run(1)
+
+    world.exit(*world.on("desk"), code=1)
+
+    assert (world.entries, world.on("desk"), world.on("spot")) == (["failing", "at_limit"], [], [])
+
+
 def test_a_task_keeps_its_tries_code_and_checkpoint_through_a_move():
     tasks = sweep(1, "desk", "lab", outputs=("ckpt",), checkpoints=("ckpt",))
     world = Several(tasks, desk=1, lab=1)
@@ -164,6 +174,22 @@ def test_only_the_youngest_task_gives_up_its_place_in_a_queue():
     world.run(200)
 
     assert [task.attempt for task in world.cluster.state.nodes.values()] == [1, 2, 4]
+
+
+def test_a_job_that_the_scheduler_starts_just_as_its_task_leaves_runs_only_once():
+    world = Several(sweep(1, entry("batch", 1), "lab", retries=0), lab=1)
+    batch = world.at["batch"]
+    batch.script.destroy().refuse("it is away", times=None)
+    world.run(31)
+
+    batch.slots = 1
+    world.run(60)
+    assert (len(batch.placed), world.on("lab")) == (1, [])
+    batch.script.clear()
+    world.run(120)
+
+    started = [*batch.lives.started, *world.at["lab"].lives.started]
+    assert ([life.identity.attempt for life in started], len(world.live)) == ([2], 1)
 
 
 def test_each_return_to_a_queue_stays_twice_as_long():

@@ -76,6 +76,26 @@ def test_steps_pass_their_files_through_four_kinds_and_a_kill(
         until(lambda: not engine.containers())
 
 
+def test_a_job_passes_a_used_up_quota_and_a_busy_queue_without_losing_its_try(
+    user, slurm, kubernetes, monkeypatch
+):
+    monkeypatch.setenv("PATH", str(slurm.clients), prepend=":")
+    slurm.admin("sbatch", "--exclusive", "--output=/dev/null", "--wrap=sleep 300")
+    kubernetes.admin("create", "quota", "one", "--hard=pods=1")
+    image = kubernetes_cluster.IMAGE
+    until(lambda: "pods: 0/1" in str(kubernetes.admin("get", "quota")))
+    kubernetes.admin("run", "other", f"--image={image}", "--", "sleep", "300")
+    job = '[groups.t]\ncommand = "echo $PLACE >result"\nrestart = "never"\noutputs = ["result"]\n'
+    pods = f'kind = "kubernetes"\nimage = "{image}"'
+    write(job, 1, pods=pods, hpc='kind = "slurm"', here='kind = "process"')
+
+    user("up -d -y")
+    user("wait")
+
+    assert Path("outputs/t-0/result").read_text() == "here\n"
+    assert (len(slurm.jobs()), len(kubernetes.pods())) == (1, 1)
+
+
 @pytest.mark.parametrize("hangs", [False, True])
 @pytest.mark.parametrize("verbs", [("up -d", "wait"), ("down",)])
 def test_providers_that_are_off_hold_up_neither_a_takeover_nor_down(user, hangs, verbs):
