@@ -1,8 +1,9 @@
-"""Decides what a start does about the last run.  The rules are data; docs/design.md prints them.
+"""Decides what a start does about the last run.  The rules are data, each with its reason.
 
 A start goes down `ROWS` once, and takes the step of the first row that fits.  If that step does not
 end the start, the facts are gathered anew, and the search goes on below that row.  So no row is
 used twice, and the rows below `StartStep.LOCK` see facts that no other start can change.
+`last_run.py` gathers the facts, and `loop.py` carries the steps out.
 """
 
 from collections.abc import Container
@@ -14,7 +15,7 @@ from cluster_reconciler.messages.start_mode import Mode
 
 
 class Way(Enum):
-    """Says who starts the run.  The values are the names in docs/design.md."""
+    """Says who starts the run."""
 
     FOREGROUND = "`up`"
     """The command `up` or `run` is the reconciler."""
@@ -27,7 +28,9 @@ class Way(Enum):
     FOLLOWING = "following"
     """A foreground command follows a new background reconciler, for the sake of `idle_timeout`."""
     FUNCTION = "`up()`"
-    """The function `up` needs a background reconciler."""
+    """The function `up` needs a background reconciler.  In the plain mode it refuses where a row
+    shows results, because a script would take them for its own.
+    """
     EXECUTOR = "executor"
     """`ClusterExecutor` looks at the run of an earlier script, and then goes on as `up()`."""
     SERVED_FILE = "served file"
@@ -39,7 +42,7 @@ class Way(Enum):
 
 
 class Fact(Enum):
-    """Names something that may be true of the last run.  The values are for docs/design.md."""
+    """Names something that may be true of the last run.  In the values, "it" is that run."""
 
     FOREIGN = "it belongs to another project or program, or to a newer release"
     UNRELATED = "it is of another file or program, but may be replaced"
@@ -72,7 +75,7 @@ class Fact(Enum):
 
 
 class StartStep(Enum):
-    """Names what a start does next.  The values are for docs/design.md."""
+    """Names what a start does next."""
 
     END = "end it"
     GO_ON_AS_FUNCTION = "go on as `up()`"

@@ -1,7 +1,6 @@
 """Generates the parts of the manual that come from the code.
 
-The decision table is `decider.ROWS`, and that of starts is `start.table.ROWS`.
-The lifecycle diagram has the transitions found by visiting
+The decision table is `decider.ROWS`. The lifecycle diagram has the transitions found by visiting
 every state of one node (`decider_walk`). The fields of `--json` come from its Structs, or from
 sample output where there is no Struct. `reference_tables` generates the other tables.
 
@@ -37,9 +36,7 @@ from cluster_reconciler.actors.prices.offers import OffersReport
 from cluster_reconciler.actors.service.changes.file_watcher import ShapeLine
 from cluster_reconciler.actors.service.report import UpReport
 from cluster_reconciler.actors.shapes.plans import PlanReport
-from cluster_reconciler.actors.start import table
 from cluster_reconciler.decider import ROWS
-from cluster_reconciler.messages.start_mode import Mode
 from tests.kits.decider.decider_walk import walk
 from tests.kits.trace.trace_kit import Recording, run_verb
 from tests.project.reference_tables import TABLES, code_table
@@ -75,45 +72,6 @@ def decision_table():
     """Return the decider's `ROWS` as a Markdown table."""
     rows = [f"| {n} | {r.facts} | {r.action} | {r.why} |" for n, r in enumerate(ROWS, start=1)]
     return "\n".join(["| | facts | next step | why |", "|---|---|---|---|", *rows])
-
-
-def start_table():
-    """Return the rows of `start.table` as a Markdown table."""
-    lines = ["| | who | mode | facts | step | why |", "|---|---|---|---|---|---|"]
-    for number, row in enumerate(table.ROWS, start=1):
-        ways = _names_of(row.ways)
-        modes = ", ".join(_word(mode) for mode in Mode if mode in row.modes)
-        modes = "any" if len(row.modes) == len(Mode) else modes
-        facts = [
-            *map(_word, row.all_of),
-            " or ".join(map(_word, row.any_of)),
-            *(f"not {_word(fact)}" for fact in row.none_of),
-        ]
-        is_refusal = isinstance(row.step, table.StartRefusal)
-        step = f"**refuse:** {row.step.value}" if is_refusal else row.step.value
-        cells = number, ways, modes, "; ".join(filter(None, facts)) or "any", step, row.why
-        lines.append(f"| {' | '.join(map(str, cells))} |")
-    return "\n".join(lines)
-
-
-def start_facts():
-    """Return a Markdown table that explains the facts of `start_table`."""
-    rows = (f"| {_word(fact)} | {fact.value} |" for fact in table.Fact)
-    return "\n".join(['| fact | meaning; "it" is the last run |', "|---|---|", *rows])
-
-
-def _names_of(ways):
-    """Return the ways in words, with the name of each group that they contain."""
-    names = []
-    for name, group in ("launchers", table.LAUNCHERS), ("reconcilers", table.RECONCILERS):
-        if group <= ways:
-            names.append(name)
-            ways -= group
-    return ", ".join([*names, *(way.value for way in table.Way if way in ways)])
-
-
-def _word(member):
-    return member.name.lower().replace("_", " ")
 
 
 def lifecycle():
@@ -195,12 +153,7 @@ def _plain_objects():
 
 
 DRAWN = {
-    "design.md": {
-        "decision table": decision_table,
-        "lifecycle": lifecycle,
-        "start table": start_table,
-        "start facts": start_facts,
-    },
+    "design.md": {"decision table": decision_table, "lifecycle": lifecycle},
     "reference/json.md": {"json fields": json_fields, "codes": code_table},
     **TABLES,
 }

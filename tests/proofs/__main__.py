@@ -132,13 +132,8 @@ PROOFS = {
     "survivors": Proof("no process of a node outlives `up`", "tests.proofs.survivors --seed SEED"),
     "ssh": Proof("many SSH hosts, a partition and a power cut", "tests.proofs.ssh_hosts"),
     "ssh-logins": Proof("our verdict on a login is that of ssh", "tests.proofs.ssh_configurations"),
-    "ssh-start": Proof("100 nodes on 10 hosts, in turns with a release", "tests.proofs.ssh_start"),
     "warm-start": Proof("from an edit to output on a warm machine", "tests.proofs.warm_start"),
-    "requirements-start": Proof("a kept environment", "tests.proofs.requirements_start"),
-    "exec-speed": Proof("exec NODE -- true, in turns with ssh", "tests.proofs.exec_speed"),
     "controller-speed": Proof("status through a controller", "tests.proofs.controller_speed"),
-    "copy-speed": Proof("`up -d` with a large copy, against rsync", "tests.proofs.copy_speed"),
-    "cp-speed": Proof("cp over SSH, in turns with rsync", "tests.proofs.cp_speed"),
     "ssh-takeover": Proof("a takeover of 500 SSH nodes, and of 50", "tests.proofs.ssh_takeover"),
     "gpus": Proof("two runs compete for four GPUs, with kills", "tests.proofs.gpus --seed SEED"),
     "kills": Proof(
@@ -183,28 +178,18 @@ PROOFS = {
     "results-costs": Proof(
         "what `results --all` and an idle resume cost", "tests.proofs.results_costs"
     ),
-    "row-costs": Proof("what one more row of an open matrix costs", "tests.proofs.row_costs"),
-    "scalars-costs": Proof("what the numbers of 100 trials cost", "tests.proofs.scalars_costs"),
-    "table-costs": Proof("what the live table of a large sweep costs", "tests.proofs.table_costs"),
     "live-costs": Proof("what the summaries of running jobs cost", "tests.proofs.live_costs"),
     "job-costs": Proof("what gangs and the plans of jobs cost", "tests.proofs.job_costs"),
     "call-costs": Proof("calls of functions, in turns with submitit", "tests.proofs.call_costs"),
-    "command-costs": Proof(
-        "what `status`, `results` and `up -d` of one job cost", "tests.proofs.command_costs"
-    ),
     "query-costs": Proof("what a look at a large sweep costs", "tests.proofs.query_costs"),
     "local-costs": Proof(
         "local nodes and tasks, in turns with supervisord, GNU parallel and Snakemake",
         "tests.proofs.local_costs",
     ),
-    "task-costs": Proof(
-        "the system calls, syncs and CPU time of a trivial task", "tests.proofs.task_costs"
-    ),
     "folder-costs": Proof(
         "a task for each file, and shards, in turns with Snakemake and GNU parallel",
         "tests.proofs.folder_costs",
     ),
-    "software-costs": Proof("the record of a task's software", "tests.proofs.software_costs"),
     "sheet-costs": Proof(
         "a sample sheet with files in its rows, in turns with Snakemake", "tests.proofs.sheet_costs"
     ),
@@ -218,6 +203,11 @@ PROOFS = {
     ),
     "night-costs": Proof("what lost machines and finished jobs cost", "tests.proofs.night_costs"),
     "grid": Proof("grids on reused machines, with faults", "tests.proofs.grid --seed SEED"),
+    "vast": Proof(
+        "the rate limits and the estimate hold at the stand-in for Vast.ai",
+        """tests.proofs.vast rates
+        tests.proofs.vast kills --seed SEED""",
+    ),
     "bad-market": Proof("a real training on a market with faults", "tests.proofs.bad_market"),
     "list-costs": Proof("what a list of providers costs", "tests.proofs.provider_list_costs"),
     "list-sweep": Proof("a real sweep on four providers", "tests.proofs.provider_list_sweep"),

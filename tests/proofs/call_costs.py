@@ -1,5 +1,6 @@
 """Measures what the calls of `ClusterExecutor` cost, and fails if a figure misses its aim.  Run it
-on a quiet machine, with the extra `peers` and TMPDIR on a disk.
+on a quiet machine, with the extra `peers` and TMPDIR on a disk.  Install the package without `-e`,
+which slows every start of Python.
 
     python -m tests.proofs.call_costs [trivial] [one-more] [latency] [records] [many-files] [shared]
 

@@ -14,6 +14,8 @@ sweep   The same for tasks that each run a script and write a number to a file. 
 All files go below TMPDIR, which must be on a disk for the syncs to count.  `--release` is the Python
 of another installation, which takes the same turns in `tasks` and `sweep`.
 
+The manual's times are with Debian's CPython 3.11.2, and for tasks with `--turns 5`.
+
 With --profile it runs only our side, once, and lists the functions that take the reconciler's CPU
 time, with their callees and their system calls.
 

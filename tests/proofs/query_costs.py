@@ -1,6 +1,6 @@
 """Measures what a look at a large sweep costs its user, and how long it holds the driver.
 
-    python -m tests.proofs.query_costs [--release PROGRAM] [--program PROGRAM] [--outputs]
+    python -m tests.proofs.query_costs [--program PROGRAM] [--outputs]
 
 `status` of a running sweep takes turns with `--version`, by the clock.  Two tasks run, some have
 succeeded, and the others are queued.  Early in the sweep, 1 % have run.  Late in it, 95 % are kept
@@ -10,7 +10,7 @@ Then a program asks a cluster of simulated tasks for its status.  The driver's t
 thread's CPU time.  The longest pause is that of another thread, so it includes what the asker does
 without giving up the interpreter's lock.
 
-`--release` is an installed `cluster-reconciler` of commit 9567853, with its `python` beside it.
+`--program` is the `cluster-reconciler` to measure.  Install it without `-e`, which slows imports.
 """
 
 import json
@@ -22,6 +22,7 @@ import tempfile
 import time
 from functools import partial
 from pathlib import Path
+from statistics import median
 
 from msgspec.structs import replace
 
@@ -29,10 +30,9 @@ from cluster_reconciler.actors.records.contents import with_contents
 from cluster_reconciler.actors.records.format import encoded
 from cluster_reconciler.actors.records.reader import read
 from cluster_reconciler.executors import origins
-from tests.proofs.command_costs import in_turns, report
 from tests.proofs.command_line import parser_of
-from tests.proofs.scalars_costs import PROGRAM
 
+PROGRAM = Path(sys.executable).with_name("cluster-reconciler")
 TO_VERSION_MAX = 2
 HELD_MAX_S = 0.05
 SHAPE = """[groups.job]
@@ -148,17 +148,33 @@ def hold_and_pause(program, tasks):
         return json.loads(run(python, "-c", ASKER))
 
 
-def measure(name, program, options, rounds):
+def in_turns(rounds, *measures):
+    """Return the median of each measure, after a first round that fills the caches."""
+    taken = [[measure() for measure in measures] for _ in range(1 + rounds)]
+    return [median(of_one) for of_one in zip(*taken[1:], strict=True)]
+
+
+def report(name, seconds, base_name, base, ratio_max):
+    """Print a comparison, and return whether it meets its aim."""
+    is_met = seconds / base <= ratio_max
+    print(
+        f"{name}: {seconds * 1000:.0f} ms, {seconds / base:.2f} times {base_name} "
+        f"({base * 1000:.0f} ms); at most {ratio_max}: {'met' if is_met else 'MISSED'}"
+    )
+    return is_met
+
+
+def measure(program, options, rounds):
     """Print the figures of one program, and return whether they meet the aims."""
     is_quick = True
     for percent, is_late in (1, False), (95, True):
         done = options.tasks * percent // 100
         status, version = status_and_version(program, options, done, rounds, is_late=is_late)
-        subject = f"{name}, status of {options.tasks} tasks with {done} done"
+        subject = f"status of {options.tasks} tasks with {done} done"
         is_quick &= report(subject, status, "--version", version, TO_VERSION_MAX)
     held, pause = hold_and_pause(program, 5 * options.tasks)
     print(
-        f"{name}, a query of {5 * options.tasks} tasks: holds the driver {held * 1000:.0f} ms; "
+        f"a query of {5 * options.tasks} tasks: holds the driver {held * 1000:.0f} ms; "
         f"at most {HELD_MAX_S * 1000:.0f}: {'met' if held <= HELD_MAX_S else 'MISSED'}; "
         f"longest pause of another thread {pause * 1000:.0f} ms"
     )
@@ -167,15 +183,12 @@ def measure(name, program, options, rounds):
 
 def main():
     parser = parser_of(".query_costs", __doc__)
-    parser.add_argument("--release", type=os.path.abspath, metavar="PROGRAM")
     parser.add_argument("--program", type=os.path.abspath, default=PROGRAM)
     parser.add_argument("--tasks", type=int, default=20_000, help="the query gets 5 times as many")
     parser.add_argument("--outputs", action="store_true", help="give each task a file to check")
     parser.add_argument("--rounds", type=int, default=9)
     options = parser.parse_args()
-    is_met = measure("now", options.program, options, options.rounds)
-    if options.release:
-        measure("release", options.release, options, 1)
+    is_met = measure(options.program, options, options.rounds)
     return int(not is_met)
 
 

@@ -12,6 +12,9 @@ sheet     a sheet of paired files with poll_interval = "120s", through a timeout
 Each part has its own cluster of three hosts, so the parts can run side by side.  All of the user's
 processes on the login node are killed after `up -d`, and she returns when Slurm's queue is empty.
 Only in `watched` does she come back at once.
+
+The sweep and the array are timed from the first command until the queue is empty.  On a busy
+machine, add `--cpu-shares 20000`, as for the manual's figures, which were taken at a load of 8.
 """
 
 import hashlib

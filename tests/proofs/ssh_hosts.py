@@ -1,6 +1,10 @@
 """SSH hosts at their real sizes and times.  Needs root.
 
 python -m tests.proofs.ssh_hosts [cost] [tasks] [turns] [many] [partition] [power] [outage] [restart]
+
+The hosts are network namespaces.  A start includes the second after which a node counts as running.
+`tasks` and `turns` run tasks that write one small output, one at a time.  A task's CPU time is the
+difference between runs of 51 tasks and of one.  The time of a turn is the mean of 20.
 """
 
 import os

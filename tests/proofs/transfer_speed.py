@@ -7,6 +7,8 @@ edit   `apply` after one edited line in a `copy` with 300 MB, until the node has
 Each time has a login.  Ours to the host also has the copy out of the cache and the start of a
 command; ours back has the sync to the disk, which rsync lacks.  Memory is the largest growth (PSS)
 of this process and all its descendants, which include the host's side.
+
+The manual's figures are with TMPDIR on a tmpfs.
 """
 
 import os

@@ -1,6 +1,7 @@
 """Reads and writes the changes that bring the `status.json` of a large sweep up to date.
 
 Each line has the run's status with only those nodes that have changed since the line before.
+Older releases ignore this file, and read only `status.json` and the state file.
 """
 
 from contextlib import suppress

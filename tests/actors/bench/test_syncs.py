@@ -9,13 +9,16 @@ import pytest
 
 from cluster_reconciler.actors.store.file import RESTING_MANY
 from tests.proofs.local_costs import PARALLEL, TASKS, UP
-from tests.proofs.task_costs import SYNCS
 
 pytestmark = pytest.mark.process
 
+SYNCS = "fsync,fdatasync,syncfs,sync,sync_file_range"
 COUNT = 150
 IN_ITS_FOLDER = 4
-"""The syncs in a task's own folder: one for its identity, two for its start and one for its end."""
+"""The syncs in a task's own folder: one for its identity, two for its start and one for its end.
+
+No later sync covers any of them: without one, a power cut could repeat a job or lose its success.
+"""
 SHARED_MAX = 2
 """A task's share of the other syncs, mostly those of the state file.  It is usually about 1."""
 
