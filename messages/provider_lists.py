@@ -92,7 +92,10 @@ def _unsupported(group: RunNodeGroupSpec, entry: ListedProvider) -> Iterator[tup
         yield "idle_timeout", cause, "remove idle_timeout"
     if entry.shape.options.get("workdir"):
         cause = "a job that lists providers cannot have a workdir, which only one of them may see"
-        remedy = 'write copy in its place; workdir = "" in an entry undoes that of its provider'
+        remedy = (
+            "write copy in its place, and name the files to keep in outputs; "
+            'workdir = "" in an entry undoes that of its provider'
+        )
         yield "workdir", cause, remedy
 
 

@@ -42,6 +42,8 @@ class EntryStatus(Struct, frozen=True, gc=False):
     """The latest error of a task here, which may be over."""
     waits_for: str | None = None
     """What the first of the `waiting` tasks waits for, in the provider's own words."""
+    job_limit: int | None = None
+    """The job's own `parallel`, if its tasks have reached it."""
 
 
 def entry_statuses(
@@ -54,6 +56,7 @@ def entry_statuses(
     for name, entries in desired.provider_lists.items():
         held = [n for n in state.nodes.values() if n.record.group_id == name and has_slot(n)]
         held.sort(key=lambda node: (not lacks_machine(node), node.attempt))
+        limit = desired.lives[name].parallel
         for entry in entries.values():
             here = [node.record for node in held if node.record.desired.provider == entry.provider]
             decided = _state_of(entry, name, state)
@@ -67,6 +70,7 @@ def entry_statuses(
                 running=tuple(task.logical_node_id for task in here if task.ready),
                 waiting=tuple(task.logical_node_id for task in here if not task.ready),
                 last_error=errors.get((name, entry.provider)),
+                job_limit=limit if limit and len(held) >= limit else None,
             )
 
 
@@ -128,8 +132,8 @@ def entry_text(entry: EntryStatus) -> str:
             when = format_duration(entry.opens_in or timedelta(seconds=1))
             return f"full: a task got no machine there, so it is not asked for {when}{error}"
         case Availability.FAILING:
-            way_out = f"fix that, then `hosts resume {shlex.quote(entry.provider)}`"
-            return f"set aside: jobs fail on it; {way_out}{error}"
+            way_out = f"`hosts resume {shlex.quote(entry.provider)}` lets it back in"
+            return f"set aside: tasks have failed on it; {way_out}{error}"
         case Availability.BUDGET_SPENT:
             return "set aside: the budget is spent; raise budget.total and `apply`"
         case _:
@@ -137,6 +141,9 @@ def entry_text(entry: EntryStatus) -> str:
 
 
 def _activity(entry: EntryStatus, error: str) -> str:
+    if entry.job_limit and not entry.waiting:
+        activity = "works" if entry.running else "has no task"
+        return f"{activity}; the job's parallel = {entry.job_limit} limits all providers together"
     if entry.running and entry.state is Availability.AT_LIMIT:
         return f"works; raise its parallel = {entry.parallel} for more"
     if entry.running:

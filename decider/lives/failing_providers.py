@@ -10,14 +10,16 @@ A broken provider is always free, so it would take the whole queue.  It shows in
 A success on the provider clears it of both, and so do an edit of its settings and `hosts resume`.
 """
 
+from bisect import bisect, insort
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from datetime import datetime
 
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.folding.lives import HOST_FAULTS, with_setback
 from cluster_reconciler.decider.life import Life
 from cluster_reconciler.decider.lives.backlog import lacks_machine
-from cluster_reconciler.decider.lives.hosts import Judge
+from cluster_reconciler.decider.lives.hosts import STRIKES, Judge
 from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.state import ManagedNode, life_of, lifecycle_of
 from cluster_reconciler.messages import EndCause, LogicalNodeId, ProviderKind
@@ -78,8 +80,13 @@ class ProviderJudge:
         self._judge = Judge({task.record.logical_node_id: _evidence(task) for task in tasks})
         self._refunded: dict[LogicalNodeId, Life] = {}
         """The tasks that have been given another try, and have no machine for it yet."""
+        self._proven: set[str] = set()
+        self._successes: list[datetime] = []
+        self._failed_at: dict[LogicalNodeId, datetime] = {}
+        """When each task has failed that has only one try."""
         for task in tasks:
             self._note_refund(task)
+            self._note_end(task)
 
     def note(self, old: ManagedNode, new: ManagedNode) -> None:
         """Take in a change of a task."""
@@ -87,6 +94,8 @@ class ProviderJudge:
         self._judge.note(name, _evidence(old), _evidence(new))
         self._judge.due.add(name)
         self._note_refund(new)
+        if not life_of(old).has_succeeded:
+            self._note_end(new)
         if life_of(new).has_succeeded and not life_of(old).has_succeeded:
             self.unusable.discard(new.record.desired.provider)
 
@@ -96,6 +105,30 @@ class ProviderJudge:
             self._refunded[task.record.logical_node_id] = _evidence(task)
         else:
             self._refunded.pop(task.record.logical_node_id, None)
+
+    def _note_end(self, task: ManagedNode) -> None:
+        life = life_of(task)
+        if life.end is not None and life.has_succeeded:
+            self._proven.add(task.record.desired.provider)
+            insort(self._successes, life.end.at)
+        elif life.provider_setbacks and lifecycle_of(task).tries == 1:
+            self._failed_at[task.record.logical_node_id] = life.provider_setbacks[-1].at
+
+    def _has_second_chance(self, provider: str) -> bool:
+        """Return whether a provider that has worked before is tried again in spite of its failures.
+
+        A task with one try never shows elsewhere that its own values were at fault.  But the next
+        success shows that the sweep is past such rows, so only a failure after that is final.
+        """
+        tasks = self._judge.witnesses(provider)
+        failures = sorted(self._failed_at[task] for task in tasks if task in self._failed_at)
+        if provider not in self._proven or len(failures) < STRIKES:
+            return False
+        following = bisect(self._successes, failures[STRIKES - 1])
+        return following < len(self._successes) and failures[-1] < self._successes[following]
+
+    def _blamed(self, names: Iterable[str]) -> frozenset[ProviderKind]:
+        return frozenset(ProviderKind(name) for name in names if not self._has_second_chance(name))
 
     def refunds(
         self, nodes: Mapping[LogicalNodeId, ManagedNode], wanted: Collection[LogicalNodeId]
@@ -110,11 +143,11 @@ class ProviderJudge:
 
     def failing(self) -> frozenset[ProviderKind]:
         """Return the providers that should get no more tasks."""
-        return frozenset(map(ProviderKind, self._judge.standings())) | self.unusable
+        return self._blamed(self._judge.standings()) | self.unusable
 
     def doubted(self) -> frozenset[ProviderKind]:
         """Return the providers that would be `failing` if another were known to work."""
-        return frozenset(map(ProviderKind, self._judge.doubted()))
+        return self._blamed(self._judge.doubted())
 
     def suspect(self, wanted: Collection[LogicalNodeId]) -> frozenset[ProviderKind]:
         """Return the providers on which a refunded try that is about to begin would be wasted."""

@@ -108,7 +108,7 @@ def judge_kind_keys(document: Document, checked: Checked, path: Path) -> None:
     for name in group.short:
         if name in GROUP_KEYS or name in kind.group_keys:
             continue
-        if entries:
+        if entries and name != "workdir":  # No entry may have that.
             hint = _where_it_belongs(name, entries, checked)
             document.fault((*path, name), "a key that the provider knows", quoted(name), hint=hint)
         else:

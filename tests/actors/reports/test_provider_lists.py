@@ -51,6 +51,15 @@ def test_a_queued_task_has_no_provider_and_waits_for_the_entries_that_may_take_i
     ]
 
 
+def test_the_entries_name_the_jobs_own_limit_when_that_holds_the_tasks_back():
+    world = world_of(2, wait=0, parallel=1)
+
+    world.run(60)
+
+    limit = "the job's parallel = 1 limits all providers together"
+    assert texts(world.cluster.status()) == [f"works; {limit}", f"has no task; {limit}"]
+
+
 def test_a_task_that_needs_an_address_waits_for_that_service():
     service = Group("db", command="serve", provider="lab")
     world = world_of(1, services=[service], env={"DB": "address:db-0"})

@@ -114,6 +114,30 @@ def test_a_provider_is_set_aside_after_three_tasks_until_the_user_resumes_it():
     assert len(world.on("desk")) == 3
 
 
+@pytest.mark.parametrize(("code", "state"), [(0, "at_limit"), (1, "failing")])
+def test_a_provider_that_has_worked_gets_one_more_chance_after_bad_rows_without_tries(code, state):
+    world = Several(sweep(12, entry("desk", 1), entry("spot", 1), retries=0), desk=1)
+    world.run(1)
+    for earlier_code in (0, 1, 1, 1):
+        world.exit(*world.on("desk"), code=earlier_code)
+    assert world.entries[0] == "failing"
+
+    world.exit(*world.on("spot"))
+    [task] = world.on("desk")
+    world.exit(task, code=code)
+    world.exit(*world.on("spot"))
+
+    assert world.entries[0] == state
+
+
+def test_a_provider_that_has_never_worked_costs_no_further_task_its_only_try():
+    world = with_desk_set_aside()
+
+    world.work(broken={"desk"})
+
+    assert [*world.states.values()].count("failed") == 3
+
+
 def test_an_edit_of_its_settings_lets_a_provider_back_in():
     tasks = sweep(4, entry("desk", 1), entry("lab", 3), retries=1)
     world = Several(tasks, desk=1, lab=3)

@@ -181,6 +181,12 @@ def test_a_mistake_is_reported_once_at_its_line(words):
     assert fault.line == line
 
 
+def test_nobody_is_told_to_move_a_workdir_into_an_entry():
+    faults = loading(text_of('["process", "missing"]', 'workdir = "."')).faults
+
+    assert "write copy instead" in str(faults[0])
+
+
 def test_the_requirements_of_a_later_provider_are_digested_and_watched(tmp_path):
     Path("requirements.txt").write_text("numpy==2.0\n")
     table = 'x = { kind = "process", requirements = "requirements.txt" }'
