@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from cluster_reconciler.decider.life import Life, Suspect
 from cluster_reconciler.decider.state import ManagedNode, lifecycle_of
 from cluster_reconciler.messages import EndCause, Fetched
-from cluster_reconciler.messages.lives import Copy
+from cluster_reconciler.messages.lives import Copy, Integrity
 
 TRIED_MAX = 2
 """How many of the newest copies are tried.  If both fail, the cause lies elsewhere.  A third may be
@@ -57,7 +57,7 @@ def suspect_after(node: ManagedNode, life: Life) -> Suspect:
     "machine" means the files that a try has left on the machine, "copy" the copy that the machine
     started from, and "" none.
     """
-    is_whole = type(life.fetch) is Fetched and life.fetch.is_cut is False
+    is_whole = type(life.fetch) is Fetched and life.fetch.integrity.was_found_whole
     if is_whole or life.has_succeeded or not lifecycle_of(node).checkpoints:
         return ""
     has_ended = life.end is not None and life.end.cause is not EndCause.START and not life.is_setup
@@ -77,13 +77,17 @@ def is_passed_over(node: ManagedNode, life: Life, fetched: Fetched) -> bool:
     Files that are merely doubted are tried if all the work on their machine is at stake, or if
     their save was unwatched.  But a node that could not go back after a failure prefers a copy.
     """
-    if fetched.may_be_whole is not True:
-        return fetched.is_cut is True
-    is_unwatched = fetched.is_cut is not True
-    if not (may_fall_back(node) and suspect_after(node, life)):
-        return bool(life.saved_to or (life.resumes and not is_unwatched))
+    integrity = fetched.integrity
+    if integrity in {Integrity.UNKNOWN, Integrity.WHOLE}:
+        return False
+    if integrity is Integrity.TORN:
+        return True
+    can_go_back = may_fall_back(node) and suspect_after(node, life)
+    if integrity in {Integrity.UNWATCHED, Integrity.DISPUTED}:
+        return bool(life.saved_to) and not can_go_back
+    has_copy = bool(life.saved_to or life.resumes)
     has_copy_of_this_machine = life.saved_to not in {"", life.resumes}
-    return has_copy_of_this_machine and not is_unwatched
+    return has_copy_of_this_machine if can_go_back else has_copy
 
 
 def why_in_vain(node: ManagedNode, life: Life) -> str:
@@ -135,7 +139,8 @@ def with_older_copy(life: Life, fetched: Fetched) -> Life:
     index = folders.index(loaded) if loaded in folders else len(copies) - 1
     if life.suspect == "copy" or loaded == life.fetched_to:
         index -= 1
-    elif fetched.files and fetched.is_cut is not True:  # They are the newest, and may be whole.
+    elif fetched.files and fetched.integrity not in {Integrity.TORN, Integrity.DOUBTED}:
+        # They are the newest, and may be whole.
         copies = _with(used_last(life), Copy(life.fetched_to))
         index = len(copies) - 2
     are_all_tried = index < max(0, len(copies) - TRIED_MAX)

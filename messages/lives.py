@@ -232,6 +232,28 @@ class Fetching(Struct, frozen=True, gc=False, tag=True):
     files_total: int = 0
 
 
+class Integrity(StrEnum):
+    """Says whether fetched checkpoints are complete."""
+
+    UNKNOWN = auto()
+    """Nobody has judged them."""
+    WHOLE = auto()
+    """They are complete, and were written since the command last started."""
+    TORN = auto()
+    """They are taken to be half written."""
+    DOUBTED = auto()
+    """Nothing shows them to be incomplete, but they were saved shortly before a kill."""
+    UNWATCHED = auto()
+    """They are doubted, and nobody was watching the node during that save."""
+    DISPUTED = auto()
+    """The node doubts an unwatched save, but the reconciler finds it whole by its file times."""
+
+    @property
+    def was_found_whole(self) -> bool:
+        """Return whether the node or the reconciler has found the checkpoints complete."""
+        return self in {Integrity.WHOLE, Integrity.DISPUTED}
+
+
 @final
 class Fetched(Struct, frozen=True, gc=False, tag=True):
     """Reports that all existing outputs of a node were downloaded to the reconciler's disk."""
@@ -259,16 +281,27 @@ class Fetched(Struct, frozen=True, gc=False, tag=True):
     presume certain files.
     """
     may_be_whole: bool | UnsetType = UNSET
-    """Says that the checkpoints are only doubted: nothing shows them to be incomplete, but they
-    were saved shortly before a kill.
-
-    `is_cut` is then True, or unset if nobody was watching the node during that save.
-    """
+    """Says that the node only doubts the checkpoints.  See `integrity`."""
     has_new_save: bool | UnsetType = UNSET
     """Says that the command has saved its checkpoints since it last started.
 
     The reconciler fills it in, unless `is_cut` is False, which implies it.
     """
+
+    @property
+    def integrity(self) -> Integrity:
+        """Return the state that the stored fields `is_cut` and `may_be_whole` stand for."""
+        is_doubted = self.may_be_whole is True
+        if self.is_cut is True:
+            return Integrity.DOUBTED if is_doubted else Integrity.TORN
+        if self.is_cut is False:
+            return Integrity.DISPUTED if is_doubted else Integrity.WHOLE
+        return Integrity.UNWATCHED if is_doubted else Integrity.UNKNOWN
+
+    @property
+    def shows_progress(self) -> bool:
+        """Return whether the command has saved since it last started, completely or not."""
+        return self.integrity.was_found_whole or self.has_new_save is True
 
 
 @final

@@ -7,13 +7,14 @@ is unset, as for local processes and Docker.
 import time
 from contextlib import suppress
 
-from msgspec import UNSET, Struct
+from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.decider import ManagedNode
 from cluster_reconciler.decider.state import life_of, lifecycle_of
 from cluster_reconciler.executors.node.checkpoints import HANDLER_S, QUIET_S, CheckpointScan
 from cluster_reconciler.messages import EndCause, Fetched, LifeEnd, OperationOutcome
+from cluster_reconciler.messages.lives import Integrity
 
 
 class Kill(Struct, frozen=True):
@@ -51,7 +52,7 @@ def judged(
         return fetched
     life = life_of(node)
     globs = lifecycle_of(node).checkpoints
-    if fetched.is_cut is False or not globs or life.has_succeeded or life.is_setup:
+    if fetched.integrity.was_found_whole or not globs or life.has_succeeded or life.is_setup:
         return fetched
     with suppress(OSError):
         files = CheckpointScan(folder, globs).entries
@@ -65,7 +66,8 @@ def judged(
                 or kill.signalled + HANDLER_S < saved <= written <= kill.exited
             )
             is_new = saved > life.began_at.timestamp()
-            if fetched.is_cut is UNSET and (is_unharmed or (is_new and not life.was_killed)):
+            is_undecided = fetched.integrity in {Integrity.UNKNOWN, Integrity.UNWATCHED}
+            if is_undecided and (is_unharmed or (is_new and not life.was_killed)):
                 return replace(fetched, is_cut=False)
             if is_new:
                 return replace(fetched, has_new_save=True)

@@ -324,15 +324,14 @@ def _choose_resume_source(node: ManagedNode, life: Life, fetched: Fetched) -> Li
     checkpoints are missing or half written, an earlier copy of the checkpoints is preferred.
     """
     life = checkpoints.after_move(life, fetched)
-    if checkpoints.falls_back(node, life) and fetched.is_cut is not False:
+    if checkpoints.falls_back(node, life) and not fetched.integrity.was_found_whole:
         return checkpoints.with_older_copy(life, fetched)
     wanted = lifecycle_of(node).checkpoints
     has_none = checkpoints.has_none(node, fetched)
     is_unfit = wanted and (checkpoints.is_passed_over(node, life, fetched) or has_none)
     if life.result is JobResult.SUCCEEDED or (fetched.files and not is_unfit):
         # A doubted save counts too.  If it is torn, the try that loads it fails and is counted.
-        has_saved = fetched.is_cut is False or fetched.has_new_save is True
-        has_progress = life.has_progress or has_saved
+        has_progress = life.has_progress or fetched.shows_progress
         copies = checkpoints.used_last(life)
         return replace(life, saved_to="", saved_at=None, has_progress=has_progress, copies=copies)
     if not (life.was_killed and fetched.files):
