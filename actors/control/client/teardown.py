@@ -4,7 +4,9 @@ import os
 import time
 from contextlib import suppress
 from datetime import timedelta
+from enum import Enum, auto
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api import protocol
@@ -15,7 +17,7 @@ from cluster_reconciler.actors.control.client.selection import hint
 from cluster_reconciler.actors.control.errors import ControlError, NoAnswer, RequestRefused
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of
 from cluster_reconciler.actors.control.run_dir.archiving import archive
-from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder, RunRecord
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource, as_folder, saved_source
 from cluster_reconciler.actors.logs.segments import Cursor
 from cluster_reconciler.executors.durations import duration, format_duration
@@ -27,8 +29,34 @@ FETCH_S = 60.0
 """The extra seconds that a run's shutdown is allowed each time it makes progress, by downloading
 outputs or removing a machine.
 """
+STARTS_MAX = 3
+"""How many reconcilers one `down` starts before it gives up."""
 _NO_RECORD = "the record of its end could not be kept; `gc FILE` looks for machines"
 _NO_PROVIDERS = "only its Python program can ask its providers; `gc` looks for machines"
+
+
+class _Reconciler(Enum):
+    """Says what `down` finds when it looks for the run's reconciler."""
+
+    HANDED_OVER = auto()  # Another `down` starts the next one.
+    ABSENT = auto()
+    GONE_WITH_ITS_PROGRAM = auto()
+    DOES_NOT_START = auto()
+    NOT_ASKED = auto()
+    ENDING = auto()
+    FAILED = auto()
+
+
+class _Teardown(Struct, frozen=True):
+    """Holds what one `down` remembers while it waits."""
+
+    starts_next: bool
+    """Whether it has told the old reconciler to exit, and has not met a new one yet."""
+    has_failed_before: bool
+    """Whether the run's record already listed remaining machines, which are then no news."""
+    starts: int = 0
+    start_error: str | None = None
+    asked_pid: int | None = None
 
 
 def down(
@@ -86,10 +114,8 @@ def _await_end(
     folder = run.folder
     record = run.folder.record()
     deadline = time.monotonic() + limit.total_seconds()
-    tries = 0
-    error = None
-    asked: int | None = None
     has_failed_before = bool(record and record.left and folder.pid() is not None)
+    state = _Teardown(starts_next=is_next, has_failed_before=has_failed_before)
     # Keeping the lock file open distinguishes this run from a later one at the same path.
     with suppress(FileNotFoundError), folder.lock.open("ab") as lock:
         while True:
@@ -99,28 +125,48 @@ def _await_end(
             events = run.report_events(news)
             if grows and any(x.step == Step.FETCHING or x.kind == "reaped" for x in events):
                 deadline = max(deadline, time.monotonic() + FETCH_S + ANSWER_S)
-            if pid is None and folder.is_handed_over() and not (is_next and asked is None):
-                pass  # Another `down` starts the next one.
-            elif pid is None:
-                if record and record.error and (tries or asked is not None):
-                    return _incomplete(run, record.error)
-                if record and not record.file:
+            match _find_reconciler(folder, pid, record, state):
+                case _Reconciler.ABSENT:
+                    error = Launch([f"--finish={folder.path}"]).error(deadline - time.monotonic())
+                    state = replace(state, starts=state.starts + 1, start_error=error)
+                case _Reconciler.NOT_ASKED:
+                    state = replace(state, asked_pid=pid, start_error=None, starts_next=False)
+                    _ask_to_end(run, request)
+                case _Reconciler.GONE_WITH_ITS_PROGRAM:
                     return _forget(run)
-                if error or tries == 3:
-                    return _incomplete(run, error or run.no_reconciler_message())
-                tries += 1
-                error = Launch([f"--finish={folder.path}"]).error(deadline - time.monotonic())
-            elif pid != asked:
-                asked, error = pid, None
-                _ask_to_end(run, request)
-            elif record and record.left and record.keeps_trying and not has_failed_before:
-                return _incomplete(run, str(record.error))
+                case _Reconciler.DOES_NOT_START:
+                    return _incomplete(run, state.start_error or run.no_reconciler_message())
+                case _Reconciler.FAILED:
+                    assert record is not None
+                    return _incomplete(run, str(record.error))
+                case _Reconciler.HANDED_OVER | _Reconciler.ENDING:
+                    pass
             if time.monotonic() > deadline:
                 late = f"not all nodes have ended within {format_duration(limit)}"
                 lines = f"{late}; the reconciler goes on", *_awaited_hosts(run)
                 return _incomplete(run, "\n".join(lines))
             time.sleep(POLL_S / 2)
     return _ended(run, news)
+
+
+def _find_reconciler(
+    folder: RunFolder, pid: int | None, record: RunRecord | None, state: _Teardown
+) -> _Reconciler:
+    if pid is not None:
+        if pid != state.asked_pid:
+            return _Reconciler.NOT_ASKED
+        has_failed = record and record.left and record.keeps_trying and not state.has_failed_before
+        return _Reconciler.FAILED if has_failed else _Reconciler.ENDING
+    if folder.is_handed_over() and not state.starts_next:
+        return _Reconciler.HANDED_OVER
+    has_tried = state.starts > 0 or state.asked_pid is not None
+    if record and record.error and has_tried:
+        return _Reconciler.FAILED
+    if record and not record.file:
+        return _Reconciler.GONE_WITH_ITS_PROGRAM
+    if state.start_error or state.starts == STARTS_MAX:
+        return _Reconciler.DOES_NOT_START
+    return _Reconciler.ABSENT
 
 
 def silent_hosts(status: RunStatus) -> list[str]:
