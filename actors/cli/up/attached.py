@@ -121,8 +121,8 @@ class AttachedSession:
             self._code, why = exit_codes.NOT_CONVERGED, "not all jobs have ended in time"
         else:
             return
-        is_unasked = why != "Ctrl-C" and self._code != exit_codes.NOT_CONVERGED
-        if is_unasked and StoredSource(run.folder).info().finishes_jobs:
+        is_asked = self._code in {exit_codes.after_signal(signal.SIGINT), exit_codes.NOT_CONVERGED}
+        if not is_asked and StoredSource(run.folder).info().finishes_jobs:
             raise ControlError(f"{why}; the jobs go on, and {run.hint('wait')} gives their results")
         self._screen.warn(f"{why}: stopping, and fetching the outputs")
         # The wait reports any error, and the marker survives a dead reconciler.
