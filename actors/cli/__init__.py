@@ -1,4 +1,5 @@
-"""The command line: reads shape files, runs a `Cluster`, and prints text or JSON.
+"""The command line: parses arguments, handles the terminal and signals, and prints text or JSON.
 
-It uses only the embedding API, and makes no decisions about nodes.
+It starts runs through `start` and `service`, and reaches existing ones through `control`.  It makes
+no decisions about nodes.
 """
