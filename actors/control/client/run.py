@@ -162,13 +162,6 @@ class Run:
             *names, tail=tail, previous=previous, all=all, follow=follow, idle=idle
         )
 
-    def node_names(self, *names: str) -> list[str]:
-        """Return the names of the nodes in these groups, or of all nodes.
-
-        This reads the stored status, so it never waits for the reconciler.
-        """
-        return [*self.node_values(*names)]
-
     def node_values(self, *names: str) -> dict[str, dict[str, str]]:
         """Return each node's `matrix` variables, such as `{"train-0": {"lr": "0.1"}}`.
 
@@ -518,14 +511,6 @@ class Run:
         `timeout`, or at once if leaving will never be safe.
         """
         return waiting.wait_can_leave(self._run, timeout)
-
-    def complete_ending(self) -> RunStatus:
-        """Finish shutting down a run whose shutdown was interrupted, and return its final status.
-
-        This does not count as showing the results to the user, so a later `wait` or `up` still
-        reports them.
-        """
-        return self._reader.judged(teardown.complete_teardown(self._run)).status
 
     def news(self) -> Cursor[RunEvent]:
         """Return a reader of the run's event log that skips the events logged so far."""
