@@ -20,6 +20,7 @@ from urllib.parse import unquote
 import msgspec
 from msgspec import Struct
 
+from cluster_reconciler.executors import secret_names
 from cluster_reconciler.executors.patterns import lazy_pattern
 
 PROJECT, LOCK = "pyproject.toml", "uv.lock"
@@ -44,7 +45,6 @@ _OF_THE_NODE = lazy_pattern(r"[/~]|\$\{|[A-Za-z][\w+.-]*:")
 """Matches the start of an absolute path, a variable or a URL, which the node resolves."""
 _LOGIN = lazy_pattern(r"://([^\s/]+)@")
 _QUERY = lazy_pattern(r"""://[^\s?]*\?([^\s#"']+)""")
-_SECRET_PARAMETER = lazy_pattern(r"(?i)token|key|secret|sig|pass|auth|credential")
 _TOKEN_LENGTH_MIN = 16
 """A user's name or a parameter in a URL that is this long counts as a token."""
 _INSTALLS = lazy_pattern(
@@ -349,7 +349,7 @@ class _Reader:
             self.passwords += (secret for secret in secrets if secret and "${" not in secret)
         for parameter in (part for query in _QUERY.findall(text) for part in query.split("&")):
             name, _, value = parameter.partition("=") if "=" in parameter else ("", "", parameter)
-            is_secret = _SECRET_PARAMETER.search(name) or len(value) >= _TOKEN_LENGTH_MIN
+            is_secret = secret_names.IN_URL.search(name) or len(value) >= _TOKEN_LENGTH_MIN
             if is_secret and value and "${" not in value:
                 self.passwords += dict.fromkeys([value, unquote(value)])
         return text

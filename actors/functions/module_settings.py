@@ -11,10 +11,10 @@ import sys
 from collections.abc import Iterable, Iterator
 from types import FunctionType, ModuleType
 
+from cluster_reconciler.executors import secret_names
 from cluster_reconciler.executors.node.call import setting_text
 
 _READER = re.compile(r"(^|_)(environ|getenv|dotenv|open|read|loads?|loadtxt|argv|parse_args)($|_)")
-CREDENTIAL = re.compile(r"(^|_)(token|secret|password|(api|access|secret)_?key)$", re.IGNORECASE)
 
 
 def settings_in(tree: ast.Module) -> frozenset[str]:
@@ -38,7 +38,7 @@ def settings_in(tree: ast.Module) -> frozenset[str]:
             case _ if reads(statement):
                 settings.update({*changed_in(statement)} - modules)
     # A renewed credential changes no result.
-    return frozenset(name for name in settings if not CREDENTIAL.search(name))
+    return frozenset(name for name in settings if not secret_names.READ_AT_IMPORT.search(name))
 
 
 def _run_at_import(node: ast.AST) -> Iterator[ast.AST]:

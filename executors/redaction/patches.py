@@ -13,6 +13,7 @@ from cluster_reconciler.executors.redaction.secret_references import (
     looks_like_secret,
     parts_to_hide,
 )
+from cluster_reconciler.executors.secret_names import IN_PATCH
 
 _FILE_START = lazy_pattern(rb"^(?=diff --git )", re.MULTILINE)
 _SECRET_FILE = lazy_pattern(
@@ -20,18 +21,17 @@ _SECRET_FILE = lazy_pattern(
     r'|(secrets?|credentials?|/token|/password|kubeconfig)(\.\w+)?|/\.?(secrets|ssh|aws)/.*)"?$',
     re.IGNORECASE,
 )
-_NAME = r"(?:pass(?:word|wd|phrase)|_pass|_pwd?|secret|token|(?:api|access|secret|private)[-_]?key)"
 _IN_ANY_FILE = lazy_pattern(
-    rf"""{_NAME}["'\]]{{0,2}}[ ]*+(?::[ ]*+str[ ]*+)?[:=,][ ]*+(?:default=)?
+    rf"""{IN_PATCH}["'\]]{{0,2}}[ ]*+(?::[ ]*+str[ ]*+)?[:=,][ ]*+(?:default=)?
         b?["'](?!env:|file:|[<\[{{$])[^\s"']{{4}}       # password = "X", but no token = "<eos>"
-    |--[\w-]{{0,40}}{_NAME}[ =]["']?\w\S{{3}}           # --token X
+    |--[\w-]{{0,40}}{IN_PATCH}[ =]["']?\w\S{{3}}        # --token X
     |key\W{{1,6}}[0-9a-f]{{40}}                         # a key that looks like a commit
     |\bbearer[ ][\w.-]{{8}}
     """,
     re.IGNORECASE | re.VERBOSE,
 )
 _UNQUOTED = lazy_pattern(
-    rf"{_NAME} *+[:=] *+(?!env:|file:|null|none|true|false)\w\S{{3}}", re.IGNORECASE
+    rf"{IN_PATCH} *+[:=] *+(?!env:|file:|null|none|true|false)\w\S{{3}}", re.IGNORECASE
 )
 """Matches `password: X`.  In a Python file, X would be an expression."""
 _WORD = lazy_pattern(r"\w[\w+/.-]{15,}")

@@ -14,6 +14,7 @@ import stat
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
+from cluster_reconciler.executors import secret_names
 from cluster_reconciler.executors.patterns import lazy_pattern
 from cluster_reconciler.executors.redaction.handed_over import HELD, environment, is_controller
 from cluster_reconciler.messages.addresses import named_node
@@ -198,17 +199,6 @@ def _on_disk(path: str, shown: str) -> bytes:
         raise ReferenceUnresolved(f"{shown}: is no usable path: {error}") from None
 
 
-_SECRET_NAME = lazy_pattern(
-    r"pass(word|wd|phrase)|(^|_)(pass|pw)$|_pwd$|(^|_)sig(nature)?$|secret|token|api_?key|access_?key|private_?key|credential|_key$"
-    r"|(^|_)auth$|authorization|cookie",
-    re.IGNORECASE,
-)
-_PASSWORD_NAME = lazy_pattern(
-    r"(pass(word|wd|phrase)?|pwd?|secret|token|api[-_]?key)$", re.IGNORECASE
-)
-"""Matches variable names, such as `DB_PASSWORD`, whose value counts as a secret even if it is a
-number.  A name such as `MAX_TOKENS` does not match.
-"""
 _SECRET_VALUE = lazy_pattern(
     r"""-----BEGIN[ ][A-Z ]*PRIVATE[ ]KEY
     |\b[a-z][a-z0-9+.-]{0,30}+://[^/\s:@]*+:[^/\s@]++@      # a password in an address
@@ -249,9 +239,9 @@ def looks_like_secret(literal: str, name: str = "") -> bool:
     literal = literal.removeprefix(LITERAL)
     if _SECRET_VALUE.search(literal):
         return True
-    if name and _SECRET_NAME.search(name.replace("-", "_")):
+    if name and secret_names.OF_TEXT.search(name.replace("-", "_")):
         if literal.isdigit():
-            return len(literal) >= MASKED_LENGTH_MIN and bool(_PASSWORD_NAME.search(name))
+            return len(literal) >= MASKED_LENGTH_MIN and bool(secret_names.OF_NUMBER.search(name))
         return literal.lower() not in ("true", "false", "none", "null")
     if _HARMLESS_VALUE.search(literal) or not _ONE_TOKEN.search(literal):
         return False

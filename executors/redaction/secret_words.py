@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
+from cluster_reconciler.executors import secret_names
 from cluster_reconciler.executors.patterns import lazy_pattern
 from cluster_reconciler.executors.redaction.handed_over import environment
 from cluster_reconciler.executors.redaction.logins import keys_among, keys_in
@@ -78,7 +79,7 @@ _LOGIN = lazy_pattern(
 _AT_HOST = lazy_pattern(r"(?<![\w/:@.+-])([\w.+-]++:)(?!\$)([^\s@/:'\"]++)(@(?!sha\d)[\w.-]+)")
 """Matches a login `name:X@host` without a scheme, but not `image:tag@sha256:...`."""
 _NO_SPACE = lazy_pattern(
-    r"""(?<![\w-])([A-Z0-9_]*?(?:PASSWORD|PASSPHRASE|SECRET|TOKEN|KEY):)(?!\$|env:|file:)[^\s'",;{}\[\]]++"""
+    rf"""(?<![\w-])([A-Z0-9_]*?{secret_names.BEFORE_COLON}:)(?!\$|env:|file:)[^\s'",;{{}}\[\]]++"""
 )
 """Matches a secret directly after an upper-case name and a colon, as in `{API_KEY:X}`.  Lower-case
 names are not matched, because they could be `image:tag`.
