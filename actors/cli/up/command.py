@@ -28,6 +28,7 @@ from cluster_reconciler.actors.service.chosen_provider import load_for_run, reme
 from cluster_reconciler.actors.service.run_service import RunSettings
 from cluster_reconciler.actors.service.supervisor import RunEnd, Supervisor
 from cluster_reconciler.actors.shapes.shape_file import Loading
+from cluster_reconciler.actors.shapes.syntax.reading import read_document
 from cluster_reconciler.actors.start.endings import mark_reported
 from cluster_reconciler.actors.start.reconciler import open_run
 from cluster_reconciler.actors.system.text import printable
@@ -84,12 +85,23 @@ def _with_idle_timeout(options: Options) -> Loading | None:
         return None
     with suppress(OSError, ValueError, RequestRefused):  # The session reports these.
         _check_options(options)
-        if os.path.isfile(options.file) and b"idle_timeout" in Path(options.file).read_bytes():
+        if _sets_idle_timeout(options.file):
             loading = load_for_run(options.file, options.provider, run=options.run, starts=True)
             loaded = loading.loaded
             groups = loaded.shape.groups if loaded else ()
             return loading if any(group.idle_timeout and group.count for group in groups) else None
     return None
+
+
+def _sets_idle_timeout(file: str) -> bool:
+    """Return whether a group has that key.  This only parses the file, since loading it is slow."""
+    tree = read_document(file).tree
+    groups = tree.get("groups") if isinstance(tree, dict) else None
+    if isinstance(groups, dict):
+        groups = [*groups.values()]
+    if not isinstance(groups, list):
+        return False
+    return any(isinstance(group, dict) and "idle_timeout" in group for group in groups)
 
 
 def _settings(options: Options) -> RunSettings:
