@@ -119,7 +119,6 @@ class Transfer:
         """The staging folder in which files are collected, or "" before the first file arrives."""
         self._staging: Staging | None = None
         self._listed: Sequence[Entry] = ()
-        self._in_memory: Mapping[str, Sequence[tuple[int, bytes]]] = {}
         self._received: dict[str, Entry] = {}
         self._checker = Checker()
         self._is_resumable = self._is_discarded = self._is_cut_short = self._is_given_up = False
@@ -236,7 +235,8 @@ class Transfer:
             at_hand: local files to hard-link instead of downloading, by content id (`Entry.key`).
             sender: supplies hashes of the remote files, so that an earlier download can be reused.
         """
-        self._listed, self._in_memory, self._receiver = entries, {}, None
+        self._listed = entries
+        self._receiver = None
         self.failed = {path: OSError(why) for path, why in unreadable.items()}
         for path, size in itertools.islice(large.items(), NAMED_MAX):
             self.warn_of_link(path, size)
@@ -262,15 +262,6 @@ class Transfer:
             self._receiver = receiver
             yield receiver
         self.failed.update({entries[n].path: error for n, error in receiver.failed.items()})
-
-    def take(
-        self, entries: Sequence[Entry], contents: Mapping[str, Sequence[tuple[int, bytes]]]
-    ) -> None:
-        """Take the node's output files `entries` from memory, in place of a call of `listed`.
-
-        `contents` has the pieces of each file as (offset, bytes) pairs, by `Entry.key`.
-        """
-        self._listed, self._in_memory, self._receiver, self.failed = entries, contents, None, {}
 
     def until_steady(self, bring: Callable[[bool], Sequence[str]]) -> Sequence[str]:
         """Download a node's outputs, and retry once if files changed meanwhile.  Raises
@@ -436,7 +427,7 @@ class Transfer:
         ]
         for entry in entries:
             self._go_on_finishing()
-            self._stage_in().add(entry, self._in_memory.get(entry.key))
+            self._stage_in().add(entry)
         entries += self._received.values()
         if self._staging is not None and entries:
             files, size = self._staging.finish(entries, self._go_on_finishing)

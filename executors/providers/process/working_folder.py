@@ -21,7 +21,7 @@ from cluster_reconciler.executors.node.keeper.logs import write_file
 from cluster_reconciler.executors.node.spoiled import RESTORED, Guard, prepare_restore
 from cluster_reconciler.executors.node.stable_paths import LINK
 from cluster_reconciler.executors.node.trees.delivery import CODE, INPUTS, deliver, delivered
-from cluster_reconciler.executors.node.trees.listing import Entry, Tree, content_of
+from cluster_reconciler.executors.node.trees.listing import Entry, Tree
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.options import OF_PROCESS, Options
 from cluster_reconciler.executors.providers.common.outputs import Transfer, fetched_in
@@ -161,14 +161,11 @@ class WorkingFolder:
 
         outputs = files.outputs_to_fetch(self._lease, self.path, paths, is_fetched)
         tree = outputs.tree(as_it_is=as_it_is)
-        if not outputs.unreadable and (contents := _read_if_small(tree)) is not None:
-            transfer.take(tree.entries, contents)
-        else:
-            at_hand = {entry.key: tree.sources[entry.key].path for entry in self._to_link(outputs)}
-            listed = transfer.listed(tree.entries, outputs.unreadable, outputs.large_links, at_hand)
-            with listed as receiver:
-                if receiver is not None:
-                    receiver.copy(tree, transfer.raise_if_cancelled)
+        at_hand = {entry.key: tree.sources[entry.key].path for entry in self._to_link(outputs)}
+        listed = transfer.listed(tree.entries, outputs.unreadable, outputs.large_links, at_hand)
+        with listed as receiver:
+            if receiver is not None:
+                receiver.copy(tree, transfer.raise_if_cancelled)
         if self.workdir and not as_it_is and (old := self._untouched(paths, outputs)):
             text = "fetched to {}, although the job's last try has not written it: {}"
             logger.warning(text, transfer.folder, some([*map(quoted, old)], 3))
@@ -278,15 +275,6 @@ class WorkingFolder:
 
 def _is_small(tree: Tree) -> bool:
     return len(tree.entries) <= SMALL_FILES_MAX and tree.size <= SMALL_BYTES_MAX
-
-
-def _read_if_small(tree: Tree) -> dict[str, list[tuple[int, bytes]]] | None:
-    """Return the pieces of each file by its key, or None if the tree is large or cannot be read."""
-    with suppress(OSError):  # The copy of single files says which one fails, and why.
-        if _is_small(tree):
-            filled = (entry for entry in tree.entries if entry.size)
-            return {entry.key: [*content_of(entry, tree.sources[entry.key])] for entry in filled}
-    return None
 
 
 def _is_own(path: str) -> bool:

@@ -27,7 +27,6 @@ from cluster_reconciler.executors.node.trees.listing import Entry, Tree, packed,
 from cluster_reconciler.executors.node.trees.stream import Progress, Reader, content, section
 from cluster_reconciler.executors.providers.common import outputs, staging
 from cluster_reconciler.executors.providers.common.outputs import Fetches, Transfer
-from cluster_reconciler.executors.providers.process import working_folder
 from cluster_reconciler.executors.providers.process.working_folder import (
     ProcessOptions,
     WorkingFolder,
@@ -37,21 +36,6 @@ from tests.kits.file_trees import read, write
 from tests.kits.log_kit import logged
 from tests.kits.origin_kit import stamped
 from tests.kits.trees import as_rsync_brings, described, random_tree
-
-
-@pytest.fixture
-def counts_as(request, monkeypatch):
-    """Only outputs that count as large are copied in a way that can be resumed."""
-    if request.param == "large":
-        monkeypatch.setattr(working_folder, "SMALL_FILES_MAX", 0)
-
-
-def counted_as(*sizes):
-    marks = pytest.mark.parametrize("counts_as", sizes, indirect=True)
-    return lambda test: marks(pytest.mark.usefixtures("counts_as")(test))
-
-
-ANY_SIZE, RESUMABLE = counted_as("small", "large"), counted_as("large")
 
 
 def bringing(lease, *paths):
@@ -65,7 +49,6 @@ def fetch(lease, *paths):
 
 @pytest.mark.process
 @pytest.mark.parametrize("seed", range(2))
-@ANY_SIZE
 def test_fetching_a_random_output_tree_from_a_local_node_matches_rsync(tmp_path, seed):
     random_tree(tmp_path / "work/deep/tree", random.Random(seed))
     for folder in "deep", "deep/tree":  # rsync leaves a time of the present second as it is.
@@ -76,7 +59,6 @@ def test_fetching_a_random_output_tree_from_a_local_node_matches_rsync(tmp_path,
     assert described(tmp_path / "out/n-0") == as_rsync_brings(tmp_path / "work", tmp_path / "rsync")
 
 
-@ANY_SIZE
 def test_fetch_keeps_internal_symlinks_and_warns_about_large_targets_of_external_symlinks(
     tmp_path, monkeypatch
 ):
@@ -97,7 +79,6 @@ def test_fetch_keeps_internal_symlinks_and_warns_about_large_targets_of_external
     assert ["leads out of the outputs" in line for line in lines] == [True, True]
 
 
-@ANY_SIZE
 def test_if_one_output_is_nested_too_deeply_the_fetch_fails_but_saves_the_rest_in_a_separate_folder(
     tmp_path,
 ):
@@ -126,7 +107,6 @@ def test_an_output_glob_skips_an_unreadable_folder_owned_by_another_user(tmp_pat
     assert files.list_outputs(str(work), ["*/model"]).unreadable == {}
 
 
-@ANY_SIZE
 def test_a_constantly_growing_output_file_is_fetched_with_a_warning(tmp_path, monkeypatch):
     work, match = write(tmp_path / "work", {"log": "1", "model": "2"}), files.list_outputs
 
@@ -142,7 +122,6 @@ def test_a_constantly_growing_output_file_is_fetched_with_a_warning(tmp_path, mo
     assert ["'log'" in line for line in lines] == [True]
 
 
-@ANY_SIZE
 def test_fetching_many_files_needs_few_fsync_calls_and_reports_file_progress(tmp_path, monkeypatch):
     write(tmp_path / "work", {str(number): "x" for number in range(100)})
     synced, transfer = [], Transfer(str(tmp_path / "out/n-0"))
@@ -158,7 +137,6 @@ def test_fetching_many_files_needs_few_fsync_calls_and_reports_file_progress(tmp
     assert said == "100 bytes of 100 bytes, 100 of 100 files"
 
 
-@RESUMABLE
 def test_partly_fetched_files_are_kept_until_the_fetch_is_cancelled_or_the_local_machine_reboots(
     tmp_path, monkeypatch
 ):
@@ -181,7 +159,6 @@ def test_partly_fetched_files_are_kept_until_the_fetch_is_cancelled_or_the_local
     assert staged_after_a_cut("d") == ["d"]
 
 
-@ANY_SIZE
 def test_fetches_of_many_tasks_search_the_outputs_folder_for_leftovers_once_a_minute(
     tmp_path, monkeypatch
 ):
@@ -198,7 +175,6 @@ def test_fetches_of_many_tasks_search_the_outputs_folder_for_leftovers_once_a_mi
     assert not leftover.exists()
 
 
-@RESUMABLE
 def test_a_fetch_cancelled_before_the_transfer_leaves_no_staged_files(tmp_path):
     bring = bringing(write(tmp_path, {"work/a": "1"}), "a")
     (transfer := Transfer(str(tmp_path / "out/n-0"))).discard()
@@ -209,7 +185,6 @@ def test_a_fetch_cancelled_before_the_transfer_leaves_no_staged_files(tmp_path):
     assert os.listdir(tmp_path / "out") == []
 
 
-@ANY_SIZE
 def test_fetch_to_a_disk_without_link_support_copies_files_and_warns_of_skipped_symlinks(
     tmp_path, monkeypatch
 ):
@@ -510,7 +485,6 @@ def own_folder():
         staging.remove(str(folder))
 
 
-@ANY_SIZE
 def test_fetch_moves_a_read_only_earlier_result_aside_and_keeps_its_permissions(own_folder):
     write(own_folder / "out/n-0", {"model": "old"}).chmod(0o555)
     write(own_folder / "work", {"model": "new"})
@@ -521,7 +495,6 @@ def test_fetch_moves_a_read_only_earlier_result_aside_and_keeps_its_permissions(
     assert (read(earlier), stat.S_IMODE(earlier.stat().st_mode)) == ({"model": "old"}, 0o555)
 
 
-@ANY_SIZE
 def test_fetching_an_unreadable_folder_fails_and_leaves_an_empty_readable_local_copy(
     own_folder,
 ):

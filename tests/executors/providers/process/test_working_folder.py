@@ -1,11 +1,9 @@
-"""Small outputs pass through memory, and arrive just as large ones do."""
+"""The outputs of a local node arrive as its command has left them."""
 
 import os
-
-import pytest
+from functools import partial
 
 from cluster_reconciler.executors.providers.common.outputs import Transfer
-from cluster_reconciler.executors.providers.process import working_folder
 from cluster_reconciler.executors.providers.process.working_folder import (
     ProcessOptions,
     WorkingFolder,
@@ -13,9 +11,7 @@ from cluster_reconciler.executors.providers.process.working_folder import (
 from cluster_reconciler.messages import Fetched
 
 
-@pytest.mark.parametrize(("most", "staged"), [(8, ["tree"]), (0, ["content", "tree"])])
-def test_outputs_keep_their_links_modes_and_times(tmp_path, monkeypatch, most, staged):
-    monkeypatch.setattr(working_folder, "SMALL_FILES_MAX", most)
+def test_outputs_keep_their_links_modes_and_times(tmp_path):
     (made := tmp_path / "node" / "work" / "d").mkdir(parents=True)
     (tmp_path / "node/begun").touch()
     (made / "a").write_text("1")
@@ -24,18 +20,13 @@ def test_outputs_keep_their_links_modes_and_times(tmp_path, monkeypatch, most, s
     (made / "hard").hardlink_to(made / "a")
     (made / "soft").symlink_to("a")
     (made / "empty").touch()
-    folder, seen = WorkingFolder(tmp_path / "node", ProcessOptions()), []
+    folder = WorkingFolder(tmp_path / "node", ProcessOptions())
 
-    def bring(transfer):
-        missing = folder.bring(["d", "absent"], transfer)
-        seen.extend(sorted(os.listdir(transfer._stage_in().path)))
-        return missing
-
-    answer = Transfer(str(tmp_path / "out/n-0")).run(bring)
+    answer = Transfer(str(tmp_path / "out/n-0")).run(partial(folder.bring, ["d", "absent"]))
 
     fetched = tmp_path / "out/n-0/d"
     info = (fetched / "a").stat()
-    assert (answer, seen) == (Fetched(4, 1, ("absent",)), staged)
+    assert answer == Fetched(4, 1, ("absent",))
     assert (info.st_mode & 0o777, info.st_mtime_ns, info.st_nlink) == (0o750, 1_000_000_001, 2)
     assert [(fetched / name).read_text() for name in ("a", "soft", "empty")] == ["1", "1", ""]
     assert os.listdir(tmp_path / "out") == ["n-0"]
