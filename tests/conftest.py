@@ -27,6 +27,9 @@ from tests.kits.seeds import DEFAULT_SEED, SEED, seed_variables
 
 pytest_plugins = ["tests.kits.suites"]
 
+CAPTURED_STDERR = sys.stderr
+"""The stream whose text pytest shows with a failed test."""
+
 # No deadline for a single example: the machine that tests is shared, and a slow moment is no fault.
 # No database either, so that a run does not depend on earlier ones.
 settings.register_profile(
@@ -170,9 +173,17 @@ def quiet_log():
 
 @pytest.fixture(autouse=True)
 def no_log_of_an_earlier_test():
-    """Neither a message that is not written yet, nor the thread that writes it."""
+    """Leave no unwritten message, no thread that writes one, and no sink on the real stderr.
+
+    A subcommand adds such a sink when it ends.  pytest captures that stream only during each phase
+    of a test, so what the log's thread wrote between two phases would appear among the dots.
+    """
     yield
     logger.complete()
+    for number, handler in [*loguru.logger._core.handlers.items()]:
+        if getattr(handler._sink, "_stream", None) is sys.__stderr__:
+            loguru.logger.remove(number)
+            loguru.logger.add(CAPTURED_STDERR, diagnose=False, filter=handler._filter)
 
 
 @pytest.fixture
