@@ -24,6 +24,8 @@ NAMED_ONLY = ("local",)
 
 _AddVerb = Callable[..., Parser]
 """A function that adds a subcommand with its help, example and common options."""
+_Group = argparse._ActionsContainer
+"""A parser, or one section of its help."""
 
 
 class Options(argparse.Namespace):
@@ -240,12 +242,12 @@ def make_parser(only: str | None = None) -> Parser:
     return parser
 
 
-def _add_provider(parser: Parser, about: str = "the provider of the groups that name none") -> None:
-    parser.add_argument("--provider", type=_name, metavar="NAME", help=about)
+def _add_provider(group: _Group, about: str = "the provider of the groups that name none") -> None:
+    group.add_argument("--provider", type=_name, metavar="NAME", help=about)
 
 
-def _add_resuming(parser: Parser, does: str) -> None:
-    add = parser.add_argument
+def _add_resuming(group: _Group, does: str) -> None:
+    add = group.add_argument
     add("--resume", action="store_true", help=f"{does} only the jobs that are not done")
     add("--stale", action="store_true", help="like --resume, plus the jobs that are out of date")
 
@@ -263,39 +265,47 @@ def mode_of(options: Options) -> "Mode":
 
 
 def _add_up(parser: Parser) -> None:
-    add = parser.add_argument
     _add_file(parser, "file", default=PROJECT_FILE)
-    mode = parser.add_mutually_exclusive_group().add_argument
+    group = parser.add_argument_group("how and where to run")
+    add = group.add_argument
+    mode = group.add_mutually_exclusive_group().add_argument
     mode("-d", "--detach", action="store_true", help="start in the background, and return")
     mode("--service", action="store_true", help="like -d, but without detaching, for systemd")
     mode("--once", action="store_true", help="start all nodes, show them, stop them, and end")
     add("--no-wait", action="store_true", help="with -d: do not wait for the nodes to start")
     add("--watch", action="store_true", help="apply the file whenever it is saved")
-    add(
-        "--keep",
-        action="store_true",
-        help="keep the run up when all jobs have ended; not with --once",
-    )
-    _add_provider(parser)
-    _add_resuming(parser, "run")
+    keep = "keep the run up when all jobs have ended; not with --once"
+    add("--keep", action="store_true", help=keep)
+    _add_provider(group)
+
+    group = parser.add_argument_group("after an earlier run")
+    add = group.add_argument
+    _add_resuming(group, "run")
     add("--failed", action="store_true", help="like --resume, but only after an earlier run")
+    add("-r", "--run", help="take over this run of another project")
+
+    add = parser.add_argument_group("time limits").add_argument
     start = "time for nodes to start or jobs to end; with -d, only to start"
     stop = "time to stop nodes; default: 2m, or more for stop_time"
     add("--timeout", type=duration, metavar="TIME", help=start)
     add("--drain-timeout", type=duration, metavar="TIME", default=DRAIN_TIMEOUT, help=stop)
     alone = "how long nodes outlive the reconciler, or `finish`; with -d: 1h"
     add("--unattended", type=unattended, metavar="TIME", help=alone)
-    add("-r", "--run", help="take over this run of another project")
+
+    add = parser.add_argument
     add("--report-to", type=int, help=argparse.SUPPRESS)
     add("--handed-over", action="store_true", help=argparse.SUPPRESS)
     add("--only-takes-over", action="store_true", help=argparse.SUPPRESS)
     add("--pass-of", type=Path, help=argparse.SUPPRESS)
     add("--finish", type=Path, help=argparse.SUPPRESS)
+
+    group = parser.add_argument_group("what to show and record")
+    add = group.add_argument
     add("--trace", type=Path, metavar="LOG", help="write every step to this file, for `trace`")
     add("--log", dest="log_file", metavar="FILE", help="write the log to this file, too")
     add("--metrics", metavar="ADDRESS", help="serve Prometheus metrics, as at 127.0.0.1:9464")
     add("--logs", action="store_true", help="show the nodes' output, each line behind its name")
-    add = parser.add_mutually_exclusive_group().add_argument
+    add = group.add_mutually_exclusive_group().add_argument
     add("-q", "--quiet", action="store_true", help="show only errors and failures")
     more = "also the nodes' output and the log; -vv, -vvv: more"
     add("-v", "--verbose", action="count", default=0, help=more)

@@ -99,6 +99,10 @@ def _run(
     choose: Callable[[Options], Verb | None],
     run_in_fork: Callable[[list[str]], int] | None,
 ) -> int:
+    if words[:1] == ["help"]:
+        # `--help` comes before the other words, or `init` and `run` would take it for a command's.
+        topics = [word for word in words if word != "help" and not word.startswith("-")]
+        words = [*topics[:1], "--help", *words]
     parser = make_parser(only=words[0] if words and words[0] in VERBS else None)
     for subparser in (parser, *parser.verbs.values()):
         subparser.color = "--no-color" not in words

@@ -35,7 +35,8 @@ first steps:
   {PROGRAM} status                         see what its nodes do,
   {PROGRAM} down                           and end it
 
-`{PROGRAM} SUBCOMMAND --help` shows the options and an example."""
+`{PROGRAM} help SUBCOMMAND` shows the options and an example.
+The manual is docs/README.md in the source from which you installed this tool."""
 
 VERBS_ELSEWHERE = {
     **dict.fromkeys(("log", "tail"), "`logs` shows what the nodes print"),

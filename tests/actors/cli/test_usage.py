@@ -17,6 +17,7 @@ VERBS = list(make_parser().verbs)
     [
         ("", "expected a verb: init, up, run, ps", None, None),
         ("pln", "invalid choice: 'pln'", None, "plan"),
+        ("help pln", "invalid choice: 'pln'", None, "plan"),
         ("--vresion", "unrecognized arguments: --vresion", None, "--version"),
         ("--completion bahs", "--completion: invalid choice: 'bahs'", None, "bash"),
         ("trace", "the following arguments are required: LOG", "trace", None),
@@ -71,6 +72,44 @@ def test_top_level_help_lists_each_subcommand_exactly_once(capsys, monkeypatch):
     assert "\nlook inside a node:\n    exec " in out
     assert out.index("first steps:") > out.index("--version  ")
     assert [line for line in out.splitlines() if len(line) > 80] == []
+
+
+@pytest.mark.parametrize(
+    ("words", "same_as"),
+    [
+        ("help", "--help"),
+        ("help help", "--help"),
+        ("help --no-color up", "up --help"),
+        ("help init python train.py", "init --help"),
+        ("help run -- true", "run --help"),
+        *((f"help {verb}", f"{verb} --help") for verb in VERBS),
+    ],
+)
+def test_help_as_a_word_prints_the_same_as_the_option_and_runs_nothing(capsys, words, same_as):
+    main(same_as.split())
+    expected = capsys.readouterr()
+
+    assert main(words.split()) == 0
+
+    assert capsys.readouterr() == expected
+
+
+def test_the_help_of_up_leaves_only_the_common_options_outside_a_group(capsys):
+    main(["up", "--help"])
+
+    sections = {
+        section.partition(":")[0]: re.findall(r"^  (?:-\w.*?, )?(--[\w-]+)", section, re.MULTILINE)
+        for section in capsys.readouterr().out.split("\n\n")
+    }
+    assert sections["options"] == ["--help", "--json", "--no-color", "--yes"]
+    assert sections["after an earlier run"] == ["--resume", "--stale", "--failed", "--run"]
+
+
+def test_top_level_help_names_the_index_of_the_manual(capsys, repository):
+    main(["--help"])
+
+    index = re.search(r"The manual is (\S+)", capsys.readouterr().out)[1]
+    assert (repository / index).is_file()
 
 
 def test_the_no_color_flag_disables_colour_in_the_argument_parser(capsys, monkeypatch):
