@@ -32,7 +32,7 @@ PAGE = re.compile(r'(?:"([^"]+)" in )?(docs/[\w/-]+\.md)')
 FILE = re.compile(r"# (\w+\.\w+)\n")
 """Begins a block that the reader saves under this name."""
 SET_UP = "python3 -m venv .venv && "
-"""Begins the two commands of the README that make an environment. `.ci/run` runs those."""
+"""Begins the commands of the README that make an environment. `.ci/run` checks those."""
 SECONDS_MAX = 240
 """Only ends a hang: the longest page needs 11 s of processor time, and shares the processors."""
 
@@ -119,13 +119,13 @@ def test_complete_shape_files_in_the_docs_are_valid(document, tmp_path):
             assert len(load_shape(tmp_path / "cluster.toml").shape.groups) == len(groups)
 
 
-def test_every_link_leads_to_a_path_or_heading_and_every_page_is_linked():
+def test_every_link_leads_to_a_path_or_heading():
     anchors = {
         (HERE / document, re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-"))
         for document in DOCUMENTS
         for heading in headings(document)
     }
-    broken, linked = [], set()
+    broken = []
     for document in (*DOCUMENTS, "CHANGELOG.md"):
         for target in LINK.findall(read(document)):
             if target.startswith("https://"):
@@ -134,10 +134,15 @@ def test_every_link_leads_to_a_path_or_heading_and_every_page_is_linked():
             to = ((HERE / document).parent / file if file else HERE / document).resolve()
             if not (to.exists() and (not anchor or (to, anchor) in anchors)):
                 broken.append(f"{document}: {target}")
-            if file:
-                linked.add(to)
     assert broken == []
-    assert [page for page in PAGES if HERE / page not in linked] == []
+
+
+def test_the_index_lists_every_page_once():
+    links = LINK.findall(read("docs/README.md"))
+
+    listed = [f"docs/{link}" for link in links if not link.startswith("../")]
+
+    assert sorted(["docs/README.md", *listed]) == PAGES
 
 
 def test_every_path_and_module_named_in_the_docs_exists():
