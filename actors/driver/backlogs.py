@@ -83,9 +83,9 @@ class Backlogs:
         """Return the tasks that get tries back.  The driver must call this before `advance`."""
         is_same_shape = desired is self._desired or desired.added_since(self._desired)
         if self._must_judge_anew or not is_same_shape:
-            self._judges = {
-                name: self._new_judge(name, state, desired) for name in desired.provider_lists
-            }
+            # Tries are also owed if removing the broken provider has left the job with only one.
+            jobs = dict.fromkeys((*desired.provider_lists, *desired.shape.former))
+            self._judges = {name: self._new_judge(name, state, desired) for name in jobs}
         self._desired = desired
         self._must_judge_anew = False
         return [
@@ -110,7 +110,8 @@ class Backlogs:
         backlogs: dict[NodeGroupId, Backlog] = {}
         leaving: list[Revision] = []
         self._moments = []
-        for name, judge in self._judges.items():
+        for name in desired.provider_lists:
+            judge = self._judges[name]
             old = state.backlogs.get(name, Backlog())
             judged = replace(
                 old,

@@ -191,3 +191,17 @@ def test_a_success_clears_a_provider_of_its_unusable_rentals():
     world.exit("g-1")
 
     assert world.on("spot") == ["g-0"]
+
+
+def test_a_failed_task_gets_a_try_back_after_the_list_is_cut_to_the_working_provider():
+    listed = sweep(2, "lab", "desk", retries=1, restart_on="same-machine")
+    world = Several(listed, lab=1, desk=1)
+    world.run(1)
+    world.exit("g-1", code=1)
+    world.exit("g-1", code=1)
+    assert world.states["g-1"] == "failed"
+
+    world.change(listed.on("lab"))
+    world.work()
+
+    assert {*world.states.values()} == {"succeeded"}

@@ -272,3 +272,18 @@ def test_a_spent_budget_lets_a_command_finish_on_a_free_provider_that_has_left_t
 
     world.exit("g-0")
     assert world.spend.is_spent
+
+
+def test_an_order_in_doubt_is_settled_within_the_total_although_its_next_try_is_later():
+    def lose_the_reply(_call, effect):
+        effect()
+        raise ProviderError("no answer", msg.Disposition.AMBIGUOUS, retry_after=2 * HOUR)
+
+    world = Mixed(sweep(count=3))
+    world.cluster.update_retry(replace(NO_JITTER, max_delay=2 * HOUR))
+    world.cloud.script.create("g-2").play(lose_the_reply, 1)
+    world.exit("g-1")
+
+    world.run(3 * HOUR)
+
+    assert 0.9 < world.cloud.cost <= 1

@@ -23,6 +23,8 @@ class Stay(Struct, eq=False):
     ended_at: datetime | None = None
     was_refused: bool = False
     """Whether the provider has said that it is full, or one of its calls has failed."""
+    was_cut_off: bool = False
+    """Whether a stop or a fetch has failed, because the provider was off."""
     command: MemoryLife | None = None
     """The command or setup that runs now."""
     has_begun: bool = False

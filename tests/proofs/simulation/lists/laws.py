@@ -136,6 +136,8 @@ class ListLaws:
     def call_failed(self, call):
         if call.identity in self.stays:
             self.stays[call.identity].was_refused = True
+        if call.kind in (CallKind.STOP_COMMAND, CallKind.FETCH_OUTPUTS):
+            self.stays[call.identity].was_cut_off = True
         if call.kind is CallKind.START_BOOTSTRAP:
             self.tasks[call.identity.node].mishaps += 1
 
@@ -171,6 +173,9 @@ class ListLaws:
         stay.ended_at = self._world.now
         if stay.command is not None:
             self._stopped(stay)
+        task = self.tasks[identity.node]
+        if stay.was_cut_off and self._may_end(stay) and not task.outputs:
+            task.has_succeeded = False  # The budget has given up what it could not reach.
         if stay.is_paid and not stay.has_begun and not self._may_end(stay):
             has_failures = any(one.has_failed for one in self.stays_of(stay.group))
             is_edited = stay.group != self.groups[stay.group.group_id]

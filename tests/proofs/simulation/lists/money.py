@@ -11,6 +11,8 @@ class Money:
         self._laws = laws
         self._budget = world.life.shape.budget
         self._was_spent = False
+        self._highest = 0.0
+        """The highest estimate.  It falls when an order in doubt turns out to have made nothing."""
         self._quotes = []
         """The machines in each quote by group and provider, with the first attempt after it."""
         self._unstoppable = 0.0
@@ -54,6 +56,9 @@ class Money:
         is_within = rate <= (self._budget.per_hour or rate) + CENT_PART
         self._laws.require(is_within, f"{stay} exceeds per_hour")
 
+    def note_estimate(self):
+        self._highest = max(self._highest, self._world.driver.state.account.spent(self._world.now))
+
     def at_rest(self):
         if self._budget is None:
             return
@@ -66,4 +71,4 @@ class Money:
         if self.is_spent and not self._was_spent:
             self._was_spent = True
             self._laws.seen["run: spends its budget"] += 1
-            self._laws.require(estimate >= self._budget.total / 2, "the budget ends too early")
+            self._laws.require(self._highest >= self._budget.total / 2, "the budget ends too early")

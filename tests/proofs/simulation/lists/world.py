@@ -147,5 +147,6 @@ class ListOracle(JobsOracle):
         if isinstance(message, msg.UpdateDesired):
             self._world.laws.edited(message.shape)
         self._world.laws.note_results()
+        self._world.laws.money.note_estimate()
         self._raise_breach()
         Oracle._handled(self, message)
