@@ -89,6 +89,7 @@ def main() -> None:
 
     with TemporaryDirectory() as folder:
         copy_with_links(REPOSITORY / "README.md", Path(folder, "pages"))
+        shutil.copy(DOCS / "site.css", Path(folder, "pages"))
         config = Path(folder, "zensical.yml")
         config.write_text(f"{settings}nav: {json.dumps(entries)}\n", "utf-8")
         if options.build:

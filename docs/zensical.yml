@@ -1,14 +1,15 @@
 # make_site.py fills `pages` and adds the navigation.
 site_name: cluster-reconciler
 docs_dir: pages
+extra_css: [site.css]
 
 theme:
   font: false # Web fonts would need a network.
   features: [content.code.copy, navigation.footer]
 
 plugins:
-  # Keys such as max_failures and budget.total stay one word.
-  - search: { separator: '[\s,;:!=\[\]()"`/]+|\.(?!\w)' }
+  # Unlike the default, this keeps a key such as max_failures one word.
+  - search: { separator: '[\s\-,;:!=\[\]()"`/]+|\.(?!\d)' }
 
 # Only syntax that Git hosts render too.  Mermaid stays text, since its script needs a network.
 markdown_extensions:
