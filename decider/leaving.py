@@ -35,7 +35,7 @@ class Terms(Struct, frozen=True, gc=False):
     """Whether the command runs on the reconciler's computer."""
 
 
-class Progress(Enum):
+class NodeProgress(Enum):
     """How far a node without a result has come."""
 
     IN_LINE = auto()
@@ -78,20 +78,20 @@ class Outlook(Struct, frozen=True, gc=False):
     loses_outputs: bool = False
 
 
-def if_left(terms: Terms, progress: Progress) -> Outlook:
+def if_left(terms: Terms, progress: NodeProgress) -> Outlook:
     """Return what happens to a node if the reconciler's computer is switched off now."""
     loses = terms.has_outputs and terms.machine_end is MachineEnd.VANISHES
     needs_collecting = terms.machine_end in {MachineEnd.VANISHES, MachineEnd.BILLS}
-    if progress is Progress.UNWANTED:
+    if progress is NodeProgress.UNWANTED:
         return Outlook(Fate.KEEPS_MACHINE, Safe.SOON, loses)
-    if progress is Progress.ENDED:
+    if progress is NodeProgress.ENDED:
         return Outlook(Fate.FINISHES, Safe.SOON if needs_collecting else Safe.NOW, loses)
     is_cut = terms.is_here or terms.stops_after is not None
     once_begun = Safe.AT_END if is_cut or needs_collecting else Safe.NOW
     once_begun = once_begun if terms.is_job else Safe.NEVER
-    if progress is Progress.BEGUN:
+    if progress is NodeProgress.BEGUN:
         return Outlook(Fate.STOPPED if is_cut else Fate.FINISHES, once_begun, loses)
-    begins = Safe.LATER if progress is Progress.IN_LINE else Safe.SOON
+    begins = Safe.LATER if progress is NodeProgress.IN_LINE else Safe.SOON
     return Outlook(Fate.WAITS, max(begins, once_begun))
 
 

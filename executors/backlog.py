@@ -9,7 +9,7 @@ Item = TypeVar("Item")
 IDLE_S = 1.0
 
 
-class Backlog(Generic[Item]):
+class BackgroundQueue(Generic[Item]):
     """A bounded, thread-safe queue whose background thread passes the items to a handler, in order.
     Adding an item never blocks.
 

@@ -30,7 +30,7 @@ from cluster_reconciler.executors.copied_files import (
     paths_in,
     raise_if_set,
 )
-from cluster_reconciler.executors.fingerprints import Content, Reading
+from cluster_reconciler.executors.fingerprints import Content, FolderScan
 from cluster_reconciler.executors.fingerprints import tree_in as tree_in  # noqa: PLC0414
 from cluster_reconciler.executors.node.globs import may_match_in
 from cluster_reconciler.executors.node.trees.delivery import copy_file, is_folder
@@ -43,7 +43,7 @@ from cluster_reconciler.executors.node.trees.listing import (
     content_of,
     version_of,
 )
-from cluster_reconciler.executors.node.trees.stream import Progress, write_at
+from cluster_reconciler.executors.node.trees.stream import TransferProgress, write_at
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.shared_checkpoints import merged
 from cluster_reconciler.executors.snapshot_store import Draft
@@ -251,7 +251,7 @@ def _hash_and_store(draft: Draft, stop: Event | None, path: str, info: os.stat_r
     return hashing.result()
 
 
-def _store_content(reading: Reading, draft: Draft, stop: Event | None) -> None:
+def _store_content(reading: FolderScan, draft: Draft, stop: Event | None) -> None:
     """Copy files into `draft`, a snapshot under construction, unless their content is already
     stored.
 
@@ -369,7 +369,7 @@ def add_to_tar(
     owner: tuple[int, int] = (0, 0),
     *,
     has_links: bool = True,
-    progress: Progress | None = None,
+    progress: TransferProgress | None = None,
 ) -> None:
     """Write the entries of `tree` that are named in `paths` to a tar archive.
 
@@ -378,7 +378,7 @@ def add_to_tar(
     """
     files = {entry.path: entry for entry in tree.entries}
     first_names: dict[str, str] = {}
-    progress = progress or Progress()
+    progress = progress or TransferProgress()
     for entry in (entry for entry in tree.entries if entry.path in paths):
         member, file = tarfile.TarInfo(entry.path), files.get(entry.link, entry)
         member.mode, member.mtime = entry.mode & 0o777, entry.mtime_ns // 10**9
@@ -397,7 +397,7 @@ def add_to_tar(
 
 
 def _add_file(
-    tar: tarfile.TarFile, member: tarfile.TarInfo, source: Source, progress: Progress
+    tar: tarfile.TarFile, member: tarfile.TarInfo, source: Source, progress: TransferProgress
 ) -> None:
     def read(size: int) -> bytes:
         data = file.read(size)

@@ -210,7 +210,7 @@ def matching(paths: Iterable[str], outputs: Sequence[str]) -> list[str]:
 # -- git ------------------------------------------------------------------------------------------
 
 
-class _Refused(OSError):
+class _GitRefused(OSError):
     """Raised if git refuses to read a repository, for example because another user owns it."""
 
 
@@ -227,7 +227,7 @@ class _Tracked:
     def paths(self) -> set[str]:
         """Return the absolute paths of the files that git tracks, and of their parent folders."""
         tracked = set(self._outer.paths if self._outer else ())
-        with suppress(_Refused):  # See `Differences.refusals`.
+        with suppress(_GitRefused):  # See `GitDifferences.refusals`.
             files = _listed_by_git(self._folder) if self._folder else None
             for file in files or ():
                 path = file
@@ -237,7 +237,7 @@ class _Tracked:
         return tracked
 
 
-class Differences(Struct, frozen=True):
+class GitDifferences(Struct, frozen=True):
     """The files that are copied to nodes although git ignores them, and the reverse."""
 
     ignored: list[str]
@@ -247,7 +247,7 @@ class Differences(Struct, frozen=True):
     """The error messages of git for repositories that it refuses to read."""
 
 
-def differences_from_git(folder: Folder, left_out: Sequence[str] = ()) -> Differences:
+def differences_from_git(folder: Folder, left_out: Sequence[str] = ()) -> GitDifferences:
     """Return the files of `folder` that git ignores but we copy to nodes, and the reverse.
 
     `left_out` says which paths are excluded on purpose.  Those are not reported.  With nested
@@ -255,7 +255,7 @@ def differences_from_git(folder: Folder, left_out: Sequence[str] = ()) -> Differ
     not installed.
     """
     folder = os.path.abspath(folder)
-    differences, is_left_out = Differences([], [], []), matcher(folder, left_out)
+    differences, is_left_out = GitDifferences([], [], []), matcher(folder, left_out)
     ours = set(files_in(folder, left_out))
     folders = {"", *(f"{path}/" for path in set(paths_in(folder, left_out)) - ours)}
     tops = [top for top in folders if os.path.lexists(f"{folder}/{top}.git")]
@@ -288,7 +288,7 @@ def differences_from_git(folder: Folder, left_out: Sequence[str] = ()) -> Differ
         differences.missing.extend(
             path for path in absent if os.path.lexists(f"{folder}/{path}") and not is_meant(path)
         )
-    return Differences(
+    return GitDifferences(
         sorted(differences.ignored), sorted(differences.missing), differences.refusals
     )
 
@@ -339,7 +339,9 @@ def _listed_by_git(folder: str, *options: str) -> list[str] | None:
     if done.returncode < 0:
         raise OSError(f"git was killed while it listed the files of {folder}")
     if done.returncode:
-        raise _Refused(os.fsdecode(done.stderr).strip().partition("\n")[0].removeprefix("fatal: "))
+        raise _GitRefused(
+            os.fsdecode(done.stderr).strip().partition("\n")[0].removeprefix("fatal: ")
+        )
     return os.fsdecode(done.stdout).split("\0")[:-1]
 
 

@@ -76,7 +76,7 @@ class Content(Struct, frozen=True, gc=False):
         return self.digest.hex()[:32]
 
 
-class Reading(Struct, frozen=True):
+class FolderScan(Struct, frozen=True):
     """The result of scanning a folder: its file tree, and the hash of each file."""
 
     folder: str
@@ -123,7 +123,7 @@ def read(
     paths: Iterable[str],
     stop: Event | None = None,
     hash_large: Callable[[str, os.stat_result], bytes] | None = None,
-) -> Reading:
+) -> FolderScan:
     """Return the metadata and content hashes of `paths`, which are relative to `folder`.
 
     A file that has not changed since an earlier call is not hashed again.  A path that no longer
@@ -132,7 +132,7 @@ def read(
     """
     lister = Lister()
     known = _known(folder)
-    reading = Reading(folder, Tree([], {}), {})
+    reading = FolderScan(folder, Tree([], {}), {})
     for path in paths:
         try:
             full_path = f"{folder}/{path}"

@@ -30,7 +30,7 @@ Listing = dict[str, str]
 """The hash of each file and link, by its relative path."""
 
 
-class _Stored(msgspec.Struct):
+class _StoredListing(msgspec.Struct):
     version: int
     checksum: int
     files: Listing
@@ -67,7 +67,7 @@ def read(folders: Iterable[str], fingerprint: str) -> Listing | None:
             info = os.lstat(path)
             if stat.S_ISREG(info.st_mode) and info.st_size <= BYTES_MAX:
                 with open(path, "rb") as file:  # `json` also takes names that are not UTF-8.
-                    stored = msgspec.convert(json.load(file), _Stored)
+                    stored = msgspec.convert(json.load(file), _StoredListing)
                 is_intact = stored.checksum == _checksum(fingerprint, stored.files)
                 if stored.version == VERSION and is_intact:
                     return stored.files

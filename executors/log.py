@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 import loguru
 from msgspec import Struct
 
-from cluster_reconciler.executors.backlog import Backlog
+from cluster_reconciler.executors.backlog import BackgroundQueue
 
 if TYPE_CHECKING:
     from loguru import Record
@@ -40,7 +40,7 @@ _core = getattr(loguru.logger, "_core", None)
 """The internals of loguru, used to skip unwanted messages and to abandon blocked sinks."""
 
 
-class _Message(Struct, frozen=True):
+class _LogMessage(Struct, frozen=True):
     level: str
     template: str
     text: str
@@ -57,7 +57,7 @@ class Log:
     """A non-blocking logger with the methods of loguru that this package uses."""
 
     def __init__(self) -> None:
-        self._messages = Backlog("log", _write_all, MESSAGES_MAX, _missing)
+        self._messages = BackgroundQueue("log", _write_all, MESSAGES_MAX, _missing)
         self.first_sink_hides: tuple[str, ...] = ()
         """The log levels, such as DEBUG, that are filtered out of loguru's default output.  To save
         time, such messages are dropped early unless another log sink was added.
@@ -127,19 +127,19 @@ class Log:
 
 def _message(
     caller: FrameType, level: str, template: str, text: str, extra: dict[str, Any]
-) -> _Message:
+) -> _LogMessage:
     module = caller.f_globals.get("__name__", "")
     call_site = caller.f_code, caller.f_lineno, module
     now = threading.current_thread(), copy_context(), monotonic()
-    return _Message(level, template, text, extra, *call_site, *now)
+    return _LogMessage(level, template, text, extra, *call_site, *now)
 
 
-def _missing(messages: int) -> _Message:
+def _missing(messages: int) -> _LogMessage:
     text = f"{messages} messages are missing here: a sink of the log blocked for too long"
     return _message(sys._getframe(), "WARNING", text, text, {})
 
 
-def _write_all(messages: list[_Message]) -> None:
+def _write_all(messages: list[_LogMessage]) -> None:
     for message in messages:
         try:
             message.context.run(_write, message)
@@ -149,7 +149,7 @@ def _write_all(messages: list[_Message]) -> None:
                 threading.excepthook(raised)
 
 
-def _write(message: _Message) -> None:
+def _write(message: _LogMessage) -> None:
     def as_it_happened(record: "Record") -> None:
         late = timedelta(seconds=monotonic() - message.at)
         record["time"] -= late

@@ -36,7 +36,7 @@ class Silence(Struct, frozen=True):
     """
 
 
-class Login(Struct, frozen=True):
+class HostLogin(Struct, frozen=True):
     """The SSH settings needed to log in to a host and find its nodes, without a provider object."""
 
     host: str
@@ -50,7 +50,7 @@ class GivenUp(Struct, frozen=True):
     running there.
     """
 
-    login: Login
+    login: HostLogin
     root: str
     """The folder on the unreachable host that contains the abandoned node's directory, or "" if the
     host has never answered.
@@ -137,7 +137,7 @@ class HasOutages(Protocol):
         If so, the provider must warn about the leftover node in `HasOutages.unchecked`.
         """
 
-    def tries(self, login: Login) -> bool:
+    def tries(self, login: HostLogin) -> bool:
         """Return whether the provider keeps trying to connect to the host in `login`, to remove the
         nodes that were abandoned there.
         """

@@ -25,7 +25,7 @@ from cluster_reconciler.messages import (
 Prices = Literal["free", "known", "unknown"]
 
 FEW_OFFERS = 10
-"""The number of spare results to ask for when searching a cloud for machines to rent.  It is small
+"""The number of extra results to ask for when searching a cloud for machines to rent.  It is small
 because some clouds have a quota on search results.
 """
 

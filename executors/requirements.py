@@ -73,7 +73,7 @@ class UnusableRequirements(Exception):
         self.paths = paths
 
 
-class Packed(Struct, frozen=True):
+class PackedEnvironment(Struct, frozen=True):
     """The files of one environment."""
 
     digest: str
@@ -91,11 +91,11 @@ class Packed(Struct, frozen=True):
         return f"Packed({self.digest})"
 
 
-_remembered: dict[str, Packed] = {}
+_remembered: dict[str, PackedEnvironment] = {}
 _remembering = threading.RLock()
 
 
-def read(path: str) -> Packed:
+def read(path: str) -> PackedEnvironment:
     """Read a requirements file or a project, and the local files that it names.
 
     Raises UnusableRequirements.
@@ -117,12 +117,14 @@ def read(path: str) -> Packed:
         known = _remembered.pop(digest, None)
         name = known.name if known else reader.name
         data = known.data if known else _encoded(reader.files)
-        packed = Packed(digest, name, (*reader.paths,), data, (*reader.passwords,), variables)
+        packed = PackedEnvironment(
+            digest, name, (*reader.paths,), data, (*reader.passwords,), variables
+        )
         remember(packed)
     return packed
 
 
-def remember(packed: Packed) -> None:
+def remember(packed: PackedEnvironment) -> None:
     """Keep the files for `with_digest`.  They may come from an earlier process of the run."""
     with _remembering:
         _remembered[packed.digest] = packed
@@ -146,7 +148,7 @@ def paths_of(path: str) -> tuple[str, ...]:
         return unusable.paths
 
 
-def with_digest(digest: str, path: str) -> Packed | None:
+def with_digest(digest: str, path: str) -> PackedEnvironment | None:
     """Return the files that had this digest, or None if they have changed and are forgotten."""
     if digest not in _remembered:
         with suppress(UnusableRequirements):
@@ -154,7 +156,7 @@ def with_digest(digest: str, path: str) -> Packed | None:
     return _remembered.get(digest)
 
 
-def lines_of(packed: Packed) -> list[str]:
+def lines_of(packed: PackedEnvironment) -> list[str]:
     """Return the lines of all files in pip's format, also of conda's section `pip`."""
     if packed.name == PROJECT:
         return []

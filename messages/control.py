@@ -1,6 +1,6 @@
 """The messages that the driver accepts.
 
-Several of them say only that something may have changed: a pass then looks at the whole state.
+Several of them say only that something may have changed: a cycle then looks at the whole state.
 """
 
 from datetime import timedelta

@@ -253,7 +253,7 @@ def to_run(assessment: Assessment, mode: Mode, under_way: Container[TaskKey] = (
         may_differ = steps or group.is_matrix or not due.keys() <= assessment.reproducible.keys()
         if may_differ and any(task not in under_way for task in running[name]):
             renewed.add(name)
-    # This pass repeats no later step, because outputs that are only made again may be identical.
+    # This round repeats no later step, because outputs that are only made again may be identical.
     needed: dict[str, Along] = {}
     for name, group in reversed(groups.items()):
         if name in needed:

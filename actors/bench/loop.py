@@ -21,7 +21,7 @@ from cluster_reconciler.messages import AttemptIdentity, ClusterShape, PlannedEf
 _NOT_CONVERGED = "every effect was replied to, and the cluster is not converged"
 
 
-class Ready(Struct, frozen=True):
+class ReadyCluster(Struct, frozen=True):
     """A snapshot of a benchmark cluster whose nodes are all ready: its actual and desired state."""
 
     state: ClusterState
@@ -45,7 +45,7 @@ class Work(Struct, frozen=True):
     """
 
 
-class Loop:
+class DriverLoop:
     """Runs the reconciler's message handling (`Driver`) in one thread, so that benchmarks can time
     it.
 
@@ -136,20 +136,20 @@ class Loop:
     def happened(self, _event: ClusterEvent) -> None:
         """Ignore the event, because nothing subscribes to events in the benchmark."""
 
-    def pass_done(self, _generation: int, converged: bool) -> None:
+    def cycle_done(self, _generation: int, converged: bool) -> None:
         """Record whether the cluster has converged."""
         self.converged = converged
 
 
-def converge(shape: ClusterShape, *, one_at_a_time: bool) -> tuple[Ready, Work]:
+def converge(shape: ClusterShape, *, one_at_a_time: bool) -> tuple[ReadyCluster, Work]:
     """Start all nodes of a simulated cluster, and return its final state and the time that took.
 
     `one_at_a_time` delivers the simulated provider's replies singly instead of in batches.
     """
-    loop = Loop(shape)
+    loop = DriverLoop(shape)
     begun = perf_counter()
     how = loop.converge_reply_by_reply if one_at_a_time else loop.converge_in_batches
     spent = how(SafetyTick())
     wall = perf_counter() - begun
-    ready = Ready(loop.driver.state, loop.driver.desired)
+    ready = ReadyCluster(loop.driver.state, loop.driver.desired)
     return ready, Work(loop.messages, spent, wall)

@@ -9,7 +9,7 @@ during a measurement.  Before the first measurement the peer starts a few nodes 
 This shows whether the installed version works, and keeps the time for imports out of the results.
 
 What is comparable: both start without nodes and request all nodes at once, without a limit on
-simultaneous operations.  Every request is fulfilled before the next pass, and no log is written.
+simultaneous operations.  Every request is fulfilled before the next cycle, and no log is written.
 Only the reconciler is timed, not the code that fulfils its requests.  `peers_ray` and `peers_dask`
 describe the differences.
 """
@@ -22,7 +22,7 @@ from typing import Protocol
 
 from msgspec import Struct
 
-from cluster_reconciler.actors.bench.loop import Loop
+from cluster_reconciler.actors.bench.loop import DriverLoop
 from cluster_reconciler.actors.bench.peers_dask import DaskCluster
 from cluster_reconciler.actors.bench.peers_ray import RayCluster
 from cluster_reconciler.actors.bench.replies import shape_of
@@ -32,8 +32,8 @@ from cluster_reconciler.messages import SafetyTick, Trigger
 
 TURNS = 3
 """How many times each tool in the benchmark comparison is measured, each time on a new cluster."""
-STEADY_PASSES = 5
-"""How many idle reconcile passes are timed on each benchmark cluster once all its nodes run."""
+STEADY_CYCLES = 5
+"""How many idle planning cycles are timed on each benchmark cluster once all its nodes run."""
 TRIAL_NODES = 3
 
 
@@ -46,20 +46,20 @@ class OurCluster:
     """
 
     def __init__(self, nodes: int) -> None:
-        self.loop = Loop(shape_of(nodes, in_flight=nodes))
+        self.loop = DriverLoop(shape_of(nodes, in_flight=nodes))
 
     def converge(self) -> float:
         """Start all nodes and return seconds of CPU time; call this only once."""
         return self.loop.converge_in_batches(Trigger())
 
     def steady(self) -> float:
-        """Return the CPU seconds of one reconcile pass with nothing to do.  Call
+        """Return the CPU seconds of one planning cycle with nothing to do.  Call
         `converge` first.
         """
         return self.loop.timed(Trigger())
 
     def full_pass(self) -> float:
-        """Return the CPU seconds of one periodic reconcile pass, which checks every node."""
+        """Return the CPU seconds of one periodic planning cycle, which checks every node."""
         return self.loop.timed(SafetyTick())
 
     def close(self) -> None:
@@ -76,7 +76,7 @@ class Side(Protocol):
         """Start all nodes and return seconds of CPU time; call this only once."""
 
     def steady(self) -> float:
-        """Return the CPU seconds of one reconcile pass with nothing to do.  Call
+        """Return the CPU seconds of one planning cycle with nothing to do.  Call
         `converge` first.
         """
 
@@ -107,7 +107,7 @@ class Times(Struct):
     converge: list[float] = []
     steady: list[float] = []
     full_pass: list[float] = []
-    """The CPU seconds of each reconcile pass that checked every node.  These are measured only for
+    """The CPU seconds of each planning cycle that checked every node.  These are measured only for
     this project, not for the tools that it is compared with.
     """
 
@@ -116,7 +116,7 @@ class Times(Struct):
         has changed.
         """
         self.converge.append(cluster.converge())
-        self.steady += [cluster.steady() for _ in range(STEADY_PASSES)]
+        self.steady += [cluster.steady() for _ in range(STEADY_CYCLES)]
 
 
 def measure_peer(
@@ -146,7 +146,7 @@ def measure_peer(
             else:
                 with quiet(), closing(ours(nodes)) as our_cluster:
                     our_times.add(our_cluster)
-                    our_times.full_pass += [our_cluster.full_pass() for _ in range(STEADY_PASSES)]
+                    our_times.full_pass += [our_cluster.full_pass() for _ in range(STEADY_CYCLES)]
     return compared(peer.name, version, nodes, theirs, our_times)
 
 

@@ -10,7 +10,7 @@ which waits until every worker has started.  The measured time includes this wai
 Differences: a Dask worker only has to be started.  It has no bootstrap, join or hand-over, and its
 operations are not recorded and have no deadline.  Our driver does three operations for each node.
 Dask runs an event loop with a task for each worker, which our driver does not need.  With nothing
-to do, Dask's pass only compares two sets of names and does not check the workers.
+to do, Dask's cycle only compares two sets of names and does not check the workers.
 """
 
 import asyncio
@@ -58,7 +58,7 @@ class DaskCluster:
         return self._measured(self._scale())
 
     def steady(self) -> float:
-        """Return the CPU seconds of one reconcile pass with nothing to do.  Call
+        """Return the CPU seconds of one planning cycle with nothing to do.  Call
         `converge` first.
         """
         return self._measured(self._correct())
@@ -99,7 +99,7 @@ class DaskCluster:
         spent = time.thread_time() - begin
         started = len(self._cluster.workers)
         assert started == self._nodes, f"{started} of {self._nodes} workers are started"
-        await asyncio.sleep(0)  # Let the pass that `scale` scheduled run now, not in `steady`.
+        await asyncio.sleep(0)  # Let the cycle that `scale` scheduled run now, not in `steady`.
         await self._cluster._correct_state()
         return spent
 

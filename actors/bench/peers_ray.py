@@ -1,19 +1,19 @@
 """Measure the reconciler of Ray's autoscaler, version 2.
 
-Ray's reconciler, instance manager, storage and subscribers run unchanged.  `_World` replaces the
+Ray's reconciler, instance manager, storage and subscribers run unchanged.  `_RayWorld` replaces the
 scheduler, the cloud provider, the installer and the cluster.  No part of Ray is started, and no
-connection is opened.  The work of `_World` between the passes is not timed.
+connection is opened.  The work of `_RayWorld` between the cycles is not timed.
 
 What is comparable: Ray requests an instance, installs Ray on it, and its node joins.  Our driver
 leases a node, bootstraps it, and it joins.  Our driver also hands the node over, and records each
 operation with a deadline before sending it.
 
 Differences that help Ray: its limit of 10 simultaneous launches is removed, because every
-additional pass checks all instances again, and its log is off.
+additional cycle checks all instances again, and its log is off.
 
-Differences that slow Ray down: in each pass it also looks for instances and nodes that it did not
-request, and asks the scheduler for the demand, which `_World` answers at once.  It also reads each
-instance from its storage again at every step, because other programs may change it.
+Differences that slow Ray down: in each cycle it also looks for instances and nodes that it did not
+request, and asks the scheduler for the demand, which `_RayWorld` answers at once.  It also reads
+each instance from its storage again at every step, because other programs may change it.
 """
 
 import logging
@@ -25,8 +25,8 @@ from typing import Any
 
 WORKER = "worker"
 HEAD = "head"
-PASSES_MAX = 10
-"""The most reconcile passes that Ray may take to start all instances.  It normally needs three."""
+CYCLES_MAX = 10
+"""The most planning cycles that Ray may take to start all instances.  It normally needs three."""
 
 _MODULES = {
     "manager": "ray.autoscaler.v2.instance_manager.instance_manager",
@@ -43,7 +43,7 @@ _MODULES = {
 }
 
 
-class _World:
+class _RayWorld:
     """Simulates the scheduler, cloud provider, installer and cluster that Ray's reconciler uses."""
 
     def __init__(self, ray: SimpleNamespace, nodes: int) -> None:
@@ -129,7 +129,7 @@ class RayCluster:
         # Imported by name, because the type checker runs without the peers installed.
         ray = SimpleNamespace(**{k: import_module(name) for k, name in _MODULES.items()})
         self._nodes = nodes
-        self._world = _World(ray, nodes)
+        self._world = _RayWorld(ray, nodes)
         self._monitor = ray.monitor.CloudResourceMonitor()
         self._config = _configuration(ray, nodes)
         self._reconcile = ray.reconciler.Reconciler.reconcile
@@ -143,17 +143,17 @@ class RayCluster:
 
     def converge(self) -> float:
         """Start all instances and return seconds of CPU time; call this only once."""
-        spent, passes = 0.0, 0
+        spent, cycles = 0.0, 0
         while self._world.running < self._nodes + 1:
-            if passes == PASSES_MAX:
-                raise RuntimeError(f"{self._world.running} run after {passes} passes")
+            if cycles == CYCLES_MAX:
+                raise RuntimeError(f"{self._world.running} run after {cycles} cycles")
             spent += self.steady()
-            passes += 1
+            cycles += 1
             self._world.do_as_asked()
         return spent
 
     def steady(self) -> float:
-        """Run one pass of Ray's reconciler, and return the CPU seconds that it took."""
+        """Run one cycle of Ray's reconciler, and return the CPU seconds that it took."""
         begin = time.thread_time()
         self._reconcile(
             instance_manager=self._manager,

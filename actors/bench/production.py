@@ -9,7 +9,7 @@ from pathlib import Path
 from time import monotonic, perf_counter, sleep
 from typing import cast
 
-from cluster_reconciler.actors.bench.loop import Ready
+from cluster_reconciler.actors.bench.loop import ReadyCluster
 from cluster_reconciler.actors.bench.replies import POLICY, StubExecutors, replies_to
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.runtime.driver_actor import DriverActor
@@ -65,7 +65,7 @@ class Production:
         timers: Callable[[SystemClock], Timers] = ManualTimers,
         *,
         policy: RetryPolicy = POLICY,
-        ready: Ready | None = None,
+        ready: ReadyCluster | None = None,
         trace: Path | None = None,
     ) -> None:
         """Create a driver for `shape`, starting from the cluster snapshot `ready` or else with no

@@ -16,7 +16,7 @@ from pathlib import Path
 from time import perf_counter, perf_counter_ns, process_time, sleep, thread_time, thread_time_ns
 from typing import TypeVar
 
-from cluster_reconciler.actors.bench.loop import Ready
+from cluster_reconciler.actors.bench.loop import ReadyCluster
 from cluster_reconciler.actors.bench.production import RESTED, Production
 from cluster_reconciler.actors.bench.report import ProfileLine
 from cluster_reconciler.actors.bench.stopwatch import percentile, quiet, spread, took
@@ -76,7 +76,7 @@ class _Losses:
         self._production.lose(node)
 
 
-def repair_cost(ready: Ready, *, rate: int = RATE, seconds: float) -> dict[str, float]:
+def repair_cost(ready: ReadyCluster, *, rate: int = RATE, seconds: float) -> dict[str, float]:
     """Simulate `rate` node failures per second for `seconds` seconds, and return the driver's
     repair rate, CPU use and reaction times (wall time).
     """
@@ -125,7 +125,7 @@ def far_apart(names: Sequence[T]) -> Iterator[T]:
     return (names[number * step % len(names)] for number in range(len(names)))
 
 
-def event_cost(ready: Ready, *, events: int) -> dict[str, float]:
+def event_cost(ready: ReadyCluster, *, events: int) -> dict[str, float]:
     """Simulate `events` node failures one after another, and return the CPU microseconds that the
     driver needs to react to a failure and to replace the node.
 
@@ -147,7 +147,7 @@ def event_cost(ready: Ready, *, events: int) -> dict[str, float]:
     }
 
 
-def at_rest(ready: Ready) -> Production:
+def at_rest(ready: ReadyCluster) -> Production:
     """Build a driver from this cluster snapshot, run it until it is idle, and return it."""
     production = Production(ready.desired.shape, ready=ready)
     production.connect()
@@ -185,7 +185,7 @@ def _rest(production: Production) -> None:
             production.reply(effect)
 
 
-def event_profile(ready: Ready, *, events: int, lines: int = LINES) -> list[ProfileLine]:
+def event_profile(ready: ReadyCluster, *, events: int, lines: int = LINES) -> list[ProfileLine]:
     """Profile the driver's reaction to node failures, and return the functions with the highest
     self time, slowest first.
 

@@ -62,14 +62,14 @@ class Compared(Struct, frozen=True):
     """The CPU time that this project takes to start all nodes of a new cluster."""
     converge_ratio: float
     steady_seconds: float
-    """The CPU time that the compared tool takes for a reconcile pass that finds nothing to do."""
+    """The CPU time that the compared tool takes for a planning cycle that finds nothing to do."""
     ours_steady_seconds: float
-    """The CPU time that this project takes for an idle reconcile pass of the incremental kind,
+    """The CPU time that this project takes for an idle planning cycle of the incremental kind,
     which checks only changed nodes.
     """
     steady_ratio: float
     ours_full_pass_seconds: float
-    """The CPU time that this project takes for a reconcile pass that checks every node.
+    """The CPU time that this project takes for a planning cycle that checks every node.
 
     This is the fair counterpart of `steady_seconds`, because the compared tool also checks every
     node.

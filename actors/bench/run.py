@@ -7,9 +7,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.bench import local
+from cluster_reconciler.actors.bench.cycles import cycle_cost, memory_cost
 from cluster_reconciler.actors.bench.figures import Measure, Value, value_of
-from cluster_reconciler.actors.bench.loop import Ready, Work, converge
-from cluster_reconciler.actors.bench.passes import memory_cost, pass_cost
+from cluster_reconciler.actors.bench.loop import ReadyCluster, Work, converge
 from cluster_reconciler.actors.bench.production import converge_with_actors
 from cluster_reconciler.actors.bench.repairs import event_cost, event_profile, repair_cost
 from cluster_reconciler.actors.bench.replies import shape_of
@@ -29,7 +29,7 @@ Progress = Callable[[str], None]
 Figures = Iterator[tuple[str, float]]
 
 
-class Wanted(Struct, frozen=True):
+class BenchChoice(Struct, frozen=True):
     """The user's choice of which benchmarks to run, and at which cluster sizes."""
 
     nodes: tuple[int, ...] = NODES
@@ -40,7 +40,7 @@ class Wanted(Struct, frozen=True):
     """Whether to also profile the handling of a node failure, at the largest cluster size."""
 
 
-def measure(wanted: Wanted, progress: Progress) -> Iterator[Value | ProfileLine]:
+def measure(wanted: BenchChoice, progress: Progress) -> Iterator[Value | ProfileLine]:
     """Run the requested benchmarks, and yield each result as soon as it is measured.
 
     The order is: simulated clusters from smallest to largest, the CPU profile, tracing overhead,
@@ -83,7 +83,7 @@ def _values(nodes: int, figures: dict[str, float]) -> list[Value]:
 class _Size:
     """Runs the benchmarks for one cluster size, reusing one simulated cluster between them."""
 
-    def __init__(self, nodes: int, wanted: Wanted, progress: Progress) -> None:
+    def __init__(self, nodes: int, wanted: BenchChoice, progress: Progress) -> None:
         self._nodes = nodes
         self._measures = wanted.measures
         self._progress = progress
@@ -95,7 +95,7 @@ class _Size:
         wanted, repeats = self._measures, self.repeats
         if wanted & {Measure.PASS, Measure.PLAN}:  # Together, because their ratio is a figure too.
             ready = self.ready_for("full pass, planning after one event")
-            yield from pass_cost(ready, turns=repeats.turns, planned=repeats.planned).items()
+            yield from cycle_cost(ready, turns=repeats.turns, planned=repeats.planned).items()
         if Measure.EVENT in wanted:
             ready = self.ready_for("one event through the mailbox")
             yield from event_cost(ready, events=repeats.lost).items()
@@ -109,7 +109,7 @@ class _Size:
         if Measure.MEMORY in wanted:
             yield from memory_cost(self.ready_for("memory of a node")).items()
 
-    def ready_for(self, measurement: str) -> Ready:
+    def ready_for(self, measurement: str) -> ReadyCluster:
         """Return a simulated cluster with all nodes running, for a benchmark to use.
 
         `measurement` is the benchmark's name, which is shown as a progress message.
@@ -122,7 +122,7 @@ class _Size:
         self._progress(f"{self._nodes} nodes: {measurement}")
 
     @cached_property
-    def _in_batches(self) -> tuple[Ready, Work]:
+    def _in_batches(self) -> tuple[ReadyCluster, Work]:
         """Start all nodes of a simulated cluster, and return its final state and the time taken.
 
         Pending provider calls are answered together rather than one at a time.  The result is
@@ -131,7 +131,7 @@ class _Size:
         self._report("converges in batches, no limit")
         return self._least(self._unlimited, one_at_a_time=False)
 
-    def _least(self, shape: ClusterShape, *, one_at_a_time: bool) -> tuple[Ready, Work]:
+    def _least(self, shape: ClusterShape, *, one_at_a_time: bool) -> tuple[ReadyCluster, Work]:
         fastest = None
         for _ in range(self.repeats.converged):
             with quiet():
@@ -182,7 +182,7 @@ class Repeats(Struct, frozen=True):
     converged: int
     """How many times each variant of the cluster startup benchmark is repeated."""
     turns: int
-    """How many times the benchmarks of a reconcile pass and of replanning are repeated."""
+    """How many times the benchmarks of a planning cycle and of replanning are repeated."""
     planned: int
     """How many node failures are timed in each repetition of the replanning benchmark."""
     lost: int

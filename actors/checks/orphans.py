@@ -64,7 +64,7 @@ def find_orphans(
     """
     sources = [*_sources(files, provider)]
     try_hosts(abandoned.given_up())
-    return _Search(removes=removes, named=named).run(sources)
+    return _OrphanSearch(removes=removes, named=named).run(sources)
 
 
 def forget_hosts(hosts: Collection[str]) -> list[str]:
@@ -124,7 +124,7 @@ def _is_known(run_id: RunId, place: str) -> bool:
     return False
 
 
-class _Search(NoNotices):
+class _OrphanSearch(NoNotices):
     """Searches providers for orphaned machines, with a thread for each provider and a timeout on
     every call.
     """

@@ -20,7 +20,7 @@ from cluster_reconciler.actors.bench.report import (
     ProfileLine,
     this_machine,
 )
-from cluster_reconciler.actors.bench.run import Progress, Wanted, measure
+from cluster_reconciler.actors.bench.run import BenchChoice, Progress, measure
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import INVALID, after_signal
 from cluster_reconciler.actors.cli.log import restore_log
@@ -54,7 +54,7 @@ def bench(options: Options, output: Output) -> int:
     measurements: list[Found] = []
     interrupted = False
     measures = frozenset(map(Measure, options.only))
-    wanted = Wanted(tuple(options.nodes), measures, options.quick, options.profile)
+    wanted = BenchChoice(tuple(options.nodes), measures, options.quick, options.profile)
     try:
         # `extend` keeps what was measured before an interruption.
         measurements.extend(measure(wanted, output.inform))

@@ -127,7 +127,7 @@ def _run(
         output.exits_quickly = not forwarding and options.verb in {"status", "results"}
         # Not for `run`: `ps` would show its command line, which may hold secrets, until the end.
         if run_in_fork and not forwarding and options.verb == "up" and options.detach:
-            return _with_spare(call, run_in_fork, output)
+            return _with_standby(call, run_in_fork, output)
         return call()
     return exit_codes.DONE
 
@@ -139,16 +139,16 @@ def _call(verb: Verb, options: Options, output: Output, imported: Callable[[], o
     return verb(options, output)
 
 
-def _with_spare(
+def _with_standby(
     call: Callable[[], int], run_in_fork: Callable[[list[str]], int], output: Output
 ) -> int:
-    """Call the subcommand with a spare process at hand, which runs the reconciler if needed."""
-    from cluster_reconciler.actors.control.client import launch, spare  # noqa: PLC0415  # slow
+    """Call the subcommand with a standby process at hand, which runs the reconciler if needed."""
+    from cluster_reconciler.actors.control.client import launch, standby  # noqa: PLC0415  # slow
     from cluster_reconciler.executors.redaction import secret_words  # noqa: PLC0415  # slow
 
     # Both processes mask secrets.  A call before the fork compiles the patterns for that only once.
     secret_words.words_without_secrets(["word"])
-    if order := spare.fork():
+    if order := standby.fork():
         # Without a stderr, loguru adds no default sink, which is slow and which `up` would remove.
         with redirect_stderr(None):
             import_module("loguru")
@@ -158,7 +158,7 @@ def _with_spare(
     try:
         return call()
     finally:
-        spare.dismiss()
+        standby.dismiss()
 
 
 def _exit_quickly(exit_now: Callable[[int], object]) -> None:

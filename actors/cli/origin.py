@@ -11,7 +11,7 @@ import msgspec
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import DONE, INVALID
 from cluster_reconciler.actors.cli.output import Output
-from cluster_reconciler.actors.records.contents import Checker
+from cluster_reconciler.actors.records.contents import ContentChecker
 from cluster_reconciler.actors.records.details import origin_of
 from cluster_reconciler.actors.records.holdings import Holding
 from cluster_reconciler.actors.records.pins import pinned_lines
@@ -53,7 +53,7 @@ def origin(options: Options, output: Output) -> int:
     @cache
     def records_in(home: str) -> Records:
         records = read([home])
-        records.checker = Checker(waits=True)
+        records.checker = ContentChecker(waits=True)
         output.inform_escaped(*records.faults)
         return records
 

@@ -31,7 +31,7 @@ def run() -> int:
     gc.disable()  # Imports make little garbage.
     # Logging in early needs all standard streams, and `prepare_streams` has not run yet.
     if sys.argv[1:2] == ["status"] and sys.stdin and sys.stdout and sys.stderr:
-        from cluster_reconciler.actors.controller.login import begin_early  # noqa: PLC0415
+        from cluster_reconciler.actors.ssh_controller.login import begin_early  # noqa: PLC0415
 
         begin_early()
     from cluster_reconciler.actors.cli.exit_codes import after_signal  # noqa: PLC0415  # see above

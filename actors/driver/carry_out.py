@@ -13,10 +13,10 @@ from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.interfaces import DriverHost
 from cluster_reconciler.actors.driver.outputs import (
     Answered,
+    CycleDone,
     Defect,
     Expire,
     Output,
-    PassDone,
     Reply,
     Retire,
     Submit,
@@ -45,8 +45,8 @@ def carry_out(outputs: Sequence[Output], driver: Driver, now: datetime, host: Dr
                 host.tell_driver(output.message)
             elif type(output) is WakeAt:
                 host.wake_at(output.moment)
-            elif type(output) is PassDone:
-                host.pass_done(output.generation, output.converged)
+            elif type(output) is CycleDone:
+                host.cycle_done(output.generation, output.converged)
             elif type(output) is Reply:
                 _reply(output)
             elif type(output) is Defect:

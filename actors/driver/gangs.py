@@ -10,11 +10,11 @@ from cluster_reconciler.decider.lives.gathering import ASKS, advance, after_chan
 from cluster_reconciler.messages import NodeGroupId
 
 
-class Gangs:
+class GangTracker:
     """Tracks the progress of each gang (a group whose nodes must start together) in getting
     machines for all its members.
 
-    A pass examines only the gangs whose members have changed or whose deadline is due.
+    A cycle examines only the gangs whose members have changed or whose deadline is due.
     """
 
     def __init__(self, desired: ExpandedShape) -> None:
@@ -48,7 +48,7 @@ class Gangs:
 
         A gang is a group whose nodes must all start together.  It is rechecked only when one of its
         nodes changes or its deadline passes.  The driver must call this before it plans each
-        reconcile pass.
+        planning cycle.
         """
         gatherings, desired = state.gatherings, self._desired
         if gatherings is None or not (self._gangs or gatherings):

@@ -107,7 +107,7 @@ class InvariantGuard:
         self._put[node_id] = node
 
     def rest(self, state: ClusterState, desired: ExpandedShape) -> None:
-        """Raise InvariantBroken if the state after a reconcile pass breaks an invariant."""
+        """Raise InvariantBroken if the state after a planning cycle breaks an invariant."""
         self._must_hold(check_state, state)
         self._must_hold(check_converged, state, desired)
 

@@ -31,7 +31,7 @@ class _Avoided(Struct, frozen=True):
     is_reported: bool
 
 
-class Hosts:
+class FailingHosts:
     """Detects hosts on which a group's jobs keep failing, and steers the group's jobs to other
     hosts.
 
@@ -66,7 +66,7 @@ class Hosts:
         """Update each group's list of hosts to avoid, based on where its jobs have failed.
 
         Yield (event kind, message) for each change that the user should hear about.  The driver
-        must call this, and then `revisions`, before it plans each reconcile pass.
+        must call this, and then `revisions`, before it plans each planning cycle.
         """
         if desired is not self._desired:
             if added := desired.added_since(self._desired):

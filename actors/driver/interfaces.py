@@ -10,7 +10,7 @@ from msgspec import Struct, field
 from cluster_reconciler.actors.driver.outputs import Reply
 from cluster_reconciler.actors.reports.events import ClusterEvent
 from cluster_reconciler.actors.reports.status import ClusterStatus
-from cluster_reconciler.actors.system.orders import Order, current_order
+from cluster_reconciler.actors.system.orders import OrderName, current_order
 from cluster_reconciler.decider import ExpandedShape, Life, ManagedNode, RetryPolicy
 from cluster_reconciler.messages import (
     AttemptIdentity,
@@ -68,8 +68,8 @@ class DriverHost(Executor, Protocol):
     def happened(self, event: ClusterEvent) -> None:
         """Publish an event."""
 
-    def pass_done(self, generation: int, converged: bool, /) -> None:
-        """Report that a reconcile pass has completed, and whether the cluster has converged."""
+    def cycle_done(self, generation: int, converged: bool, /) -> None:
+        """Report that a planning cycle has completed, and whether the cluster has converged."""
 
 
 class StatusQuery(Struct, frozen=True, gc=False, tag=True, repr_omit_defaults=True):
@@ -106,7 +106,7 @@ class Asked(Struct, frozen=True):
 
     message: object
     reply: "Future[object]"
-    given_as: Order | None = field(default_factory=current_order.get)
+    given_as: OrderName | None = field(default_factory=current_order.get)
     """The order that the sender gave, if `message` alone does not tell."""
 
     def was_refused(self) -> bool:

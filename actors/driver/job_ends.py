@@ -38,7 +38,7 @@ class JobEnds:
         driver = self._driver
         self._changed |= driver.touched
         if driver.planning.latest is self._plan:
-            return []  # A pass follows every change.
+            return []  # A cycle follows every change.
         self._plan, earlier, self._desired = driver.planning.latest, self._desired, driver.desired
         names, self._changed = self._changed, set()
         if earlier.lives or driver.desired.lives:

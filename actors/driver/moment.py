@@ -26,7 +26,7 @@ class Moment(Struct, frozen=True, dict=True):
     counted: Groups | None
     """A copy of the planner's counts, or None if they are far behind."""
     held_back: Collection[LogicalNodeId]
-    """The nodes that a limit has held back in the latest pass."""
+    """The nodes that a limit has held back in the latest cycle."""
     is_exhausted: bool
     """Whether the run has used up its attempt ids."""
     failures: Mapping[LogicalNodeId, FailureNote]

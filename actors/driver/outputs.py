@@ -80,8 +80,8 @@ class WakeAt(Struct, frozen=True, gc=False):
 
 
 @final
-class PassDone(Struct, frozen=True, gc=False):
-    """A notification that a reconcile pass has completed."""
+class CycleDone(Struct, frozen=True, gc=False):
+    """A notification that a planning cycle has completed."""
 
     generation: int
     converged: bool
@@ -109,7 +109,7 @@ class Defect(Struct, frozen=True):
 
 
 Output = (
-    ClusterEvent | Submit | Withdraw | Expire | Retire | Tell | WakeAt | PassDone | Reply | Defect
+    ClusterEvent | Submit | Withdraw | Expire | Retire | Tell | WakeAt | CycleDone | Reply | Defect
 )
 """Anything that the driver returns after a message: an instruction to carry out, or an event to
 publish and log.

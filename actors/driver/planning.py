@@ -4,7 +4,7 @@ full plan, which considers every node.
 The full plan is right by definition.  If the two differ, which is a defect, both are reported and
 only full plans are used from then on, which is slower but correct.
 
-The pass after each safety tick compares the plan, what is overdue, how many operations are in
+The cycle after each safety tick compares the plan, what is overdue, how many operations are in
 flight, and whether the cluster is converged.  A busy cluster compares only at every tenth tick,
 because each comparison scans all nodes.
 """
@@ -35,8 +35,8 @@ planning disagree.
 RECOUNTED_MAX = 500
 """The most changed nodes that the driver counts again to answer a query."""
 
-BUSY_PASSES = 1000
-"""The number of passes between two safety ticks from which the cluster counts as busy."""
+BUSY_CYCLES = 1000
+"""The number of cycles between two safety ticks from which the cluster counts as busy."""
 BUSY_TICKS = 10
 """A busy cluster compares the plans at one of so many safety ticks."""
 
@@ -44,7 +44,7 @@ _WARNING = "internal error: the cluster goes on, more slowly; please report it, 
 
 
 class Planning(IncrementalReconciler):
-    """Plans each reconcile pass from only the nodes that changed, and periodically verifies the
+    """Plans each planning cycle from only the nodes that changed, and periodically verifies the
     result against a plan made from all nodes.
     """
 
@@ -52,7 +52,7 @@ class Planning(IncrementalReconciler):
         """Create the planner.
 
         `differs` is called with a description whenever an incremental plan disagrees with a plan
-        made from all nodes.  With `always`, the two are compared in every pass.
+        made from all nodes.  With `always`, the two are compared in every cycle.
         """
         super().__init__()
         self.compared = 0
@@ -62,7 +62,7 @@ class Planning(IncrementalReconciler):
         from a plan made from all nodes.  If this is not 0, the status shows a warning.
         """
         self.latest: ReconcilePlan | None = None
-        """The steps that the latest reconcile pass decided on, or None before the first pass.
+        """The steps that the latest planning cycle decided on, or None before the first cycle.
 
         The plan's list of delayed nodes (`held_back`) may be left empty.  Call `named()` if you
         need that list.
@@ -71,10 +71,10 @@ class Planning(IncrementalReconciler):
         self._always = always
         self._compare = always
         """Whether to double-check the plan made from the changed nodes, by planning again from all
-        nodes.  This applies to the pass in progress, or else to the next pass.
+        nodes.  This applies to the cycle in progress, or else to the next cycle.
         """
-        self._passes = self._ticks = 0
-        """The passes since the latest safety tick, and the ticks since the latest comparison."""
+        self._cycles = self._ticks = 0
+        """The cycles since the latest safety tick, and the ticks since the latest comparison."""
         self._trusted = True
         """Whether incremental planning is still in use.  It is turned off at its first mistake."""
 
@@ -97,29 +97,29 @@ class Planning(IncrementalReconciler):
         return None if self.latest is None else self._with_names(self.latest)
 
     def tick(self) -> None:
-        """Note a safety tick, and have the next pass compared if that is due."""
+        """Note a safety tick, and have the next cycle compared if that is due."""
         self._ticks += 1
-        if self._passes < BUSY_PASSES or self._ticks >= BUSY_TICKS:
+        if self._cycles < BUSY_CYCLES or self._ticks >= BUSY_TICKS:
             self._ticks = 0
             self.compare_next()
-        self._passes = 0
+        self._cycles = 0
 
     def compare_next(self) -> None:
-        """Check the next pass's incremental plan against a plan made from all nodes."""
+        """Check the next cycle's incremental plan against a plan made from all nodes."""
         self._compare = True
 
     def decide(self, state: ClusterState, desired: ExpandedShape, now: datetime) -> ReconcilePlan:
-        """Return the plan for this reconcile pass.
+        """Return the plan for this planning cycle.
 
         Planning is normally incremental: it examines only the changed nodes.  Once incremental
-        planning has failed, every later pass examines all nodes.
+        planning has failed, every later cycle examines all nodes.
         """
-        self._passes += 1
+        self._cycles += 1
         plan = None
         if self._trusted:
             try:
                 plan = self.reconcile(state, desired, now)
-            except Exception as error:  # noqa: BLE001 - a defect here must not stop the passes
+            except Exception as error:  # noqa: BLE001 - a defect here must not stop the cycles
                 self._distrust(f"it raised {error!r}")
         if plan is None or self._compare:
             full = reconcile(state, desired, now)
@@ -158,7 +158,7 @@ class Planning(IncrementalReconciler):
         return every
 
     def is_converged(self, observed: ClusterState, desired: ExpandedShape) -> bool:
-        """Return whether the nodes match the shape.  Call this after `decide`, in the same pass."""
+        """Return whether the nodes match the shape.  Call it after `decide`, in the same cycle."""
         compare, self._compare = self._compare, self._always
         incremental = super().is_converged(observed, desired) if self._trusted else None
         if incremental is not None and not compare:

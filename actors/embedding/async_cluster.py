@@ -38,7 +38,7 @@ from cluster_reconciler.actors.runtime.errors import (
     NotFinished,
 )
 from cluster_reconciler.actors.runtime.orders import LOST
-from cluster_reconciler.actors.runtime.subscriptions import Reader
+from cluster_reconciler.actors.runtime.subscriptions import UnreadEvents
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.executors.outages import Unchecked
 from cluster_reconciler.executors.provider import Provider
@@ -357,7 +357,7 @@ class _Events(AsyncIterator[ClusterEvent]):
     generator.
     """
 
-    def __init__(self, reader: Reader) -> None:
+    def __init__(self, reader: UnreadEvents) -> None:
         self._reader = reader
         self._taken: list[ClusterEvent] = []
 

@@ -18,7 +18,7 @@ from cluster_reconciler.actors.runtime.arguments import (
     is_judged_by_host,
     refuse_wrong_parts,
 )
-from cluster_reconciler.actors.runtime.assembly import LEASE_CHECK, SAFETY_TICK, Settings
+from cluster_reconciler.actors.runtime.assembly import LEASE_CHECK, SAFETY_TICK, ClusterSettings
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.runtime.launch import checked_launch
 from cluster_reconciler.actors.runtime.receiver import Receiver, checked_receiver
@@ -34,8 +34,8 @@ from cluster_reconciler.messages import (
 if TYPE_CHECKING:
     from cluster_reconciler.actors.control.api.reports import LogLine
     from cluster_reconciler.actors.control.api.result_table import ResultTable
-    from cluster_reconciler.actors.control.client.reader import Reader
-    from cluster_reconciler.actors.service.own_files import OwnFiles
+    from cluster_reconciler.actors.control.client.reader import RunReader
+    from cluster_reconciler.actors.service.own_files import OwnRunFiles
 
 
 class Cluster(RunningCluster):
@@ -49,7 +49,7 @@ class Cluster(RunningCluster):
     ```
     """
 
-    _files: Callable[[], "OwnFiles"]
+    _files: Callable[[], "OwnRunFiles"]
     """Opens what `results` and `logs` read.  It is set before `start` returns."""
 
     @classmethod
@@ -100,7 +100,7 @@ class Cluster(RunningCluster):
         """
         trace = Path(trace) if isinstance(trace, str) else trace
         refuse_wrong_parts(retry, swarm, trace)
-        settings = Settings(
+        settings = ClusterSettings(
             retry=retry or RetryPolicy(),
             trace=trace,
             drain_timeout=duration("drain_timeout", drain_timeout),
@@ -122,7 +122,7 @@ class Cluster(RunningCluster):
         return cls._with_files(files.cluster, lambda: files)
 
     @classmethod
-    def _with_files(cls, started: RunningCluster, files: Callable[[], "OwnFiles"]) -> Self:
+    def _with_files(cls, started: RunningCluster, files: Callable[[], "OwnRunFiles"]) -> Self:
         cluster = cast("Self", started)  # The launch was given this class.
         cluster._files = files
         return cluster
@@ -185,12 +185,12 @@ class Cluster(RunningCluster):
         return run.logs(*names, tail=tail, previous=previous, all=all, follow=follow, idle=idle)
 
 
-def reader_of(cluster: Cluster) -> "Reader":
+def reader_of(cluster: Cluster) -> "RunReader":
     """Return the reader of the cluster's results and logs."""
-    from cluster_reconciler.actors.control.client.reader import Reader  # noqa: PLC0415 - slow
+    from cluster_reconciler.actors.control.client.reader import RunReader  # noqa: PLC0415 - slow
     from cluster_reconciler.actors.service.own_run import ClusterSource  # noqa: PLC0415 - slow
 
-    return Reader(ClusterSource(cluster._files()))
+    return RunReader(ClusterSource(cluster._files()))
 
 
 if TYPE_CHECKING:  # The type checker proves that the class satisfies the protocol.

@@ -14,16 +14,16 @@ from typing import TYPE_CHECKING
 
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.runtime.errors import RunLocked
-from cluster_reconciler.actors.runtime.launch import Launch
+from cluster_reconciler.actors.runtime.launch import PreparedStart
 from cluster_reconciler.actors.runtime.log_writer import LogWriter, temporary_folder
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import has_run_folder
 
 if TYPE_CHECKING:
-    from cluster_reconciler.actors.service.own_files import OwnFiles
+    from cluster_reconciler.actors.service.own_files import OwnRunFiles
 
 
-def start_in_memory(launch: Launch) -> tuple[RunningCluster, Callable[[], "OwnFiles"]]:
+def start_in_memory(launch: PreparedStart) -> tuple[RunningCluster, Callable[[], "OwnRunFiles"]]:
     """Start the cluster, and return it with a function that opens its results and logs."""
     project = ""
     with suppress(OSError):  # The working directory may have been deleted.
@@ -33,7 +33,7 @@ def start_in_memory(launch: Launch) -> tuple[RunningCluster, Callable[[], "OwnFi
     LogWriter(cluster, logs)
 
     @cache
-    def files() -> "OwnFiles":
+    def files() -> "OwnRunFiles":
         from cluster_reconciler.actors.service.own_files import files_in_memory
 
         return files_in_memory(cluster, launch.shape, project, logs)
@@ -41,7 +41,7 @@ def start_in_memory(launch: Launch) -> tuple[RunningCluster, Callable[[], "OwnFi
     return cluster, files
 
 
-def _begin(launch: Launch) -> RunningCluster:
+def _begin(launch: PreparedStart) -> RunningCluster:
     run_id = launch.shape.run_id
     if _may_share_id(run_id):
         from cluster_reconciler.actors.service.id_conflicts import guarded

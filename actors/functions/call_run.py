@@ -22,7 +22,7 @@ from cluster_reconciler.actors.functions.call_folder import CallFolder
 from cluster_reconciler.actors.functions.calls import group_keys
 from cluster_reconciler.actors.functions.python_name import local_python
 from cluster_reconciler.actors.functions.reuse import NOT_DONE
-from cluster_reconciler.actors.functions.surroundings import Surroundings
+from cluster_reconciler.actors.functions.surroundings import ScriptSurroundings
 from cluster_reconciler.actors.records.homes import homes_for
 from cluster_reconciler.actors.records.reader import read
 from cluster_reconciler.actors.reports.staleness import reasons_text
@@ -46,7 +46,7 @@ OWN_KINDS = frozenset({"process", "docker", "ssh", "slurm", "kubernetes"})
 """The kinds whose machines are not rented.  A plug-in's machines may be."""
 
 
-class Settings(Struct, frozen=True, kw_only=True):
+class CallRunSettings(Struct, frozen=True, kw_only=True):
     """The arguments of `ClusterExecutor` that describe its run."""
 
     name: str
@@ -61,7 +61,7 @@ class Settings(Struct, frozen=True, kw_only=True):
 class CallRun:
     """An executor's run, whose one group has the run's name.  Its methods raise ControlError."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: CallRunSettings) -> None:
         """Start the run, or with `resume` attach to the run that an earlier script has left."""
         self.name, self._settings = settings.name, settings
         self._provider, table = _provider_of(settings.provider)
@@ -69,10 +69,12 @@ class CallRun:
         self.mode = mode_of(settings.resume)
         self.is_rented = kind not in OWN_KINDS
         self.copy = os.fspath(settings.keys.get("copy") or table.get("copy") or "")
-        self.surroundings: Surroundings | None = None
+        self.surroundings: ScriptSurroundings | None = None
         """What the calls' reads are compared with.  A rented machine is told nothing of it."""
         if not self.is_rented:
-            self.surroundings = Surroundings({**table, **settings.keys}, is_local=kind == "process")
+            self.surroundings = ScriptSurroundings(
+                {**table, **settings.keys}, is_local=kind == "process"
+            )
         self.files = CallFolder(self.name, Path.cwd())
         self._is_new = False
         try:

@@ -60,15 +60,15 @@ from cluster_reconciler.actors.functions.pickling import (
 from cluster_reconciler.actors.functions.state.changes import ChangeFinder, ModuleState
 from cluster_reconciler.actors.functions.state.fingerprints import (
     Field,
-    Fingerprinter,
+    VariableFingerprinter,
     field_of,
     label_of,
 )
 from cluster_reconciler.actors.functions.state.reach import Reach, Walks, words_in
 from cluster_reconciler.actors.functions.state.shared_objects import SharedObjects, shared_objects
-from cluster_reconciler.actors.functions.state.usage import Usage
+from cluster_reconciler.actors.functions.state.usage import VariableUsage
 from cluster_reconciler.actors.functions.state.working_memory import WorkingMemory, working_memory
-from cluster_reconciler.actors.functions.surroundings import Surroundings
+from cluster_reconciler.actors.functions.surroundings import ScriptSurroundings
 from cluster_reconciler.executors.node import call as program
 from cluster_reconciler.executors.node import call_reads, call_state
 from cluster_reconciler.executors.node.call import FILE
@@ -95,7 +95,7 @@ _REFUSED = {
 _Parts = tuple[Callable[..., object], tuple[object, ...], dict[str, object]]
 
 
-class Call(Struct, frozen=True):
+class PreparedCall(Struct, frozen=True):
     """A call that is ready to be sent."""
 
     name: str
@@ -178,7 +178,7 @@ class Packer:
     def __init__(
         self,
         copy: str | os.PathLike[str] = "",
-        surroundings: Surroundings | None = None,
+        surroundings: ScriptSurroundings | None = None,
         earlier: Container[str] = (),
     ) -> None:
         self._earlier = earlier
@@ -191,7 +191,7 @@ class Packer:
 
     def pack(
         self, function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]
-    ) -> Call:
+    ) -> PreparedCall:
         """Return the call `function(*args, **kwargs)` with its key.  Raises NotPicklable."""
         name, call = _name_of(function), (function, (*args,), {**kwargs})
         sent = with_whitelist(function), *call[1:]
@@ -238,7 +238,7 @@ class Packer:
             "counts": marshal.dumps((pickles, len(pieces.pieces))),
             **{f"piece-{number}": piece for number, piece in enumerate(pieces.pieces)},
         }
-        return Call(
+        return PreparedCall(
             name,
             key,
             why_no_key,
@@ -262,7 +262,7 @@ class Packer:
             if module := self._own.module(name):
                 modules[name] = module
         state = self._changes.state_of(variables, pickler.modules, modules, quick)
-        usage = Usage(reach, call, pickler.whole)
+        usage = VariableUsage(reach, call, pickler.whole)
         memory = working_memory(state, reach.values | variables, usage, modules)
         state = state.without(memory.as_imported)
         pickler.dump((state.values, state.aliases))
@@ -334,7 +334,9 @@ def _parts_on_node(
 ) -> dict[Field, object]:
     """Return the parts of the variables that the call reads in the modules which its node gets."""
     literals = {p: value for p, value in reach.values.items() if field_of(p) not in state.parts}
-    parts = state.parts | {field: value for field, value, _ in Fingerprinter().parts_of(literals)}
+    parts = state.parts | {
+        field: value for field, value, _ in VariableFingerprinter().parts_of(literals)
+    }
     return {
         field: value
         for field, value in parts.items()

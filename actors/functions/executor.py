@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar
 from cluster_reconciler.actors.control.api.reports import Quote
 from cluster_reconciler.actors.control.errors import ControlError
 from cluster_reconciler.actors.functions.errors import NotPicklable
-from cluster_reconciler.actors.functions.follower import CallFuture, Follower, OpenCall
+from cluster_reconciler.actors.functions.follower import CallFollower, CallFuture, OpenCall
 from cluster_reconciler.actors.functions.outcomes import read_outcome
 from cluster_reconciler.actors.start.background import refuse_wrong_types
 from cluster_reconciler.actors.system.text import counted
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_followers: weakref.WeakSet[Follower] = weakref.WeakSet()
+_followers: weakref.WeakSet[CallFollower] = weakref.WeakSet()
 
 
 class ClusterExecutor(Executor):
@@ -90,7 +90,7 @@ class ClusterExecutor(Executor):
             str | os.PathLike | None, "a string", python=python, copy=keys.get("copy")
         )
         start_s = None if start_timeout is None else _start_seconds(start_timeout)
-        settings = call_run.Settings(
+        settings = call_run.CallRunSettings(
             name=name or f"calls-{os.urandom(3).hex()}",
             provider=provider,
             python=python,
@@ -107,7 +107,7 @@ class ClusterExecutor(Executor):
         try:
             self._packer = calls.Packer(own.copy, own.surroundings, _earlier_calls(own))
             self._packing = threading.Lock()
-            self._follower = Follower(own, start_s)
+            self._follower = CallFollower(own, start_s)
         except BaseException:
             own.abandon()
             raise
@@ -248,7 +248,7 @@ def _group_keys(given: Mapping[str, Any]) -> dict[str, Any]:
     return keys
 
 
-def _close(follower: Follower, error: BaseException | None) -> None:
+def _close(follower: CallFollower, error: BaseException | None) -> None:
     """Take no more calls, because the user's block or program has ended, perhaps with `error`."""
     if isinstance(error, SystemExit) and not error.code:
         error = None
@@ -263,13 +263,13 @@ def _close(follower: Follower, error: BaseException | None) -> None:
     follower.is_closed = True
 
 
-def _stop(follower: Follower) -> None:
+def _stop(follower: CallFollower) -> None:
     if not follower.has_ended():
         follower.stop()
         follower.warn("stopping the calls; after another Ctrl-C, that goes on in the background")
 
 
-def _join(follower: Follower) -> None:
+def _join(follower: CallFollower) -> None:
     try:
         follower.join()
     except KeyboardInterrupt:

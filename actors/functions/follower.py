@@ -62,7 +62,7 @@ T = TypeVar("T")
 class CallFuture(Future[T]):
     """The future of a call that runs as a job."""
 
-    def __init__(self, follower: "Follower") -> None:
+    def __init__(self, follower: "CallFollower") -> None:
         super().__init__()
         self._follower = follower
         self.node: str | None = None
@@ -95,7 +95,7 @@ class OpenCall(Struct):
     """An earlier result, which the status may show until the job has started again."""
 
 
-class Follower:
+class CallFollower:
     """Follows the run on one thread, and completes futures on another, where callbacks may block.
 
     Any thread may call the public methods.

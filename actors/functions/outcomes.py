@@ -93,8 +93,9 @@ def read_outcome(
 ) -> Any:
     """Return the value of the call whose outputs are in `folder`, or raise its exception.
 
-    `key` and `classes` are those of the `Call`.  Nothing is unpickled without `trust`.  With
-    `is_found`, the file was there before this program, and a foreign one is not unpickled either.
+    `key` and `classes` are those of the `PreparedCall`.  Nothing is unpickled without `trust`.
+    With `is_found`, the file was there before this program, and a foreign one is not unpickled
+    either.
     """
     path = os.path.join(folder, OUTCOME)
     try:

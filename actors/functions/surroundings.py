@@ -29,7 +29,7 @@ _HASH_SEED = "PYTHONHASHSEED"
 _NEVER_DATA = ("/proc/", "/sys/", "/dev/")
 
 
-class Surroundings:
+class ScriptSurroundings:
     """The script's folder and environment, for calls on this machine or on the user's others.
 
     `keys` are those of the calls' group.

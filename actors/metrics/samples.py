@@ -21,7 +21,7 @@ from cluster_reconciler.actors.reports.event_kinds import EventKind
 from cluster_reconciler.actors.reports.events import state_word
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeUsage, cluster_status
 from cluster_reconciler.actors.runtime.assembly import Assembly
-from cluster_reconciler.executors.operations.call_counts import BOUNDS_S, Calls
+from cluster_reconciler.executors.operations.call_counts import BOUNDS_S, CallStatistics
 from cluster_reconciler.messages import NodeGroupId, Spend
 
 PREFIX = "cluster_reconciler_"
@@ -158,7 +158,7 @@ class CensusTaker:
         return Census(groups, status.converged and is_heard, is_stalled, status.spend)
 
 
-class Value(NamedTuple):
+class MetricValue(NamedTuple):
     """One value of a Prometheus metric with its labels, such as the number of running nodes in one
     group.  `METRICS` lists the metrics.
     """
@@ -169,7 +169,7 @@ class Value(NamedTuple):
     suffix: str = ""
 
 
-def values_of(assembly: Assembly, census: Census) -> Iterator[Value]:
+def values_of(assembly: Assembly, census: Census) -> Iterator[MetricValue]:
     """Yield all metric samples of one cluster.
 
     Counters that are still zero are included, because Prometheus would otherwise miss their first
@@ -179,8 +179,8 @@ def values_of(assembly: Assembly, census: Census) -> Iterator[Value]:
     for name in sorted({*census.groups, *(name for name, _ in totals)}):
         group, labels = census.groups.get(name) or GroupCensus(), {"group": str(name)}
         for state in STATES:
-            yield Value("nodes", labels | {"state": state}, group.states[state])
-        yield Value("nodes_wanted", labels, group.wanted)
+            yield MetricValue("nodes", labels | {"state": state}, group.states[state])
+        yield MetricValue("nodes_wanted", labels, group.wanted)
         yield from _of_usage(group, labels)
         for metric, more, kind in (
             ("node_restarts", {}, EventKind.RESTARTED),
@@ -188,54 +188,54 @@ def values_of(assembly: Assembly, census: Census) -> Iterator[Value]:
             ("job_results", {"result": "succeeded"}, EventKind.SUCCEEDED),
             ("job_results", {"result": "failed"}, EventKind.GIVEN_UP),
         ):
-            yield Value(metric, labels | more, totals.get((name, kind), 0), "_total")
-    yield Value("converged", {}, census.converged)
-    yield Value("stalled", {}, census.stalled)
-    yield Value("mailbox_messages", {}, assembly.actor.depth)
-    yield Value("unknown_machines", {}, len(assembly.unknown_leases()))
+            yield MetricValue(metric, labels | more, totals.get((name, kind), 0), "_total")
+    yield MetricValue("converged", {}, census.converged)
+    yield MetricValue("stalled", {}, census.stalled)
+    yield MetricValue("mailbox_messages", {}, assembly.actor.depth)
+    yield MetricValue("unknown_machines", {}, len(assembly.unknown_leases()))
     yield from _of_spend(census.spend or Spend(0.0, 0.0, 0))
     for provider, counts in assembly.call_counts.items():
         for operation, calls in counts.read().items():
             yield from _of_calls(calls, {"provider": provider, "operation": operation})
 
 
-def _of_usage(group: GroupCensus, labels: dict[str, str]) -> Iterator[Value]:
+def _of_usage(group: GroupCensus, labels: dict[str, str]) -> Iterator[MetricValue]:
     """Yield the Prometheus samples for a group's CPU, memory and GPU usage, and for its idle nodes.
 
     Unmeasured values are omitted, because zero would look idle.
     """
-    yield Value("nodes_idle", labels, group.idle)
-    yield Value("idle_dollars_per_second", labels, group.idle_per_hour / HOUR_S)
+    yield MetricValue("nodes_idle", labels, group.idle)
+    yield MetricValue("idle_dollars_per_second", labels, group.idle_per_hour / HOUR_S)
     if cores := [usage.cpu for usage in group.usage if usage.cpu is not None]:
-        yield Value("cpu_usage_cores", labels, sum(cores))
+        yield MetricValue("cpu_usage_cores", labels, sum(cores))
     if memory := [usage.memory for usage in group.usage if usage.memory is not None]:
-        yield Value("memory_usage_bytes", labels, sum(memory))
+        yield MetricValue("memory_usage_bytes", labels, sum(memory))
     if percents := [usage.gpu for usage in group.usage if usage.gpu is not None]:
-        yield Value("gpu_utilization_ratio", labels, fmean(percents) / 100)
+        yield MetricValue("gpu_utilization_ratio", labels, fmean(percents) / 100)
     if memory := [usage.gpu_memory for usage in group.usage if usage.gpu_memory is not None]:
-        yield Value("gpu_memory_usage_bytes", labels, sum(memory))
+        yield MetricValue("gpu_memory_usage_bytes", labels, sum(memory))
 
 
-def _of_calls(calls: Calls, labels: dict[str, str]) -> Iterator[Value]:
+def _of_calls(calls: CallStatistics, labels: dict[str, str]) -> Iterator[MetricValue]:
     duration = "provider_call_duration_seconds"
     for bound, count in zip((*map(str, BOUNDS_S), "+Inf"), accumulate(calls.ended), strict=True):
-        yield Value(duration, labels | {"le": bound}, count, "_bucket")
-    yield Value(duration, labels, sum(calls.ended), "_count")
-    yield Value(duration, labels, calls.seconds, "_sum")
-    yield Value("provider_call_errors", labels, calls.errors, "_total")
-    yield Value("provider_calls_in_progress", labels, calls.running)
+        yield MetricValue(duration, labels | {"le": bound}, count, "_bucket")
+    yield MetricValue(duration, labels, sum(calls.ended), "_count")
+    yield MetricValue(duration, labels, calls.seconds, "_sum")
+    yield MetricValue("provider_call_errors", labels, calls.errors, "_total")
+    yield MetricValue("provider_calls_in_progress", labels, calls.running)
 
 
-def _of_spend(spend: Spend) -> Iterator[Value]:
-    yield Value("rented_machines", {}, spend.machines + spend.unpriced)
-    yield Value("unpriced_machines", {}, spend.unpriced)
-    yield Value("spend_dollars", {}, spend.total)
-    yield Value("spend_dollars_per_second", {}, spend.per_hour / HOUR_S)
+def _of_spend(spend: Spend) -> Iterator[MetricValue]:
+    yield MetricValue("rented_machines", {}, spend.machines + spend.unpriced)
+    yield MetricValue("unpriced_machines", {}, spend.unpriced)
+    yield MetricValue("spend_dollars", {}, spend.total)
+    yield MetricValue("spend_dollars_per_second", {}, spend.per_hour / HOUR_S)
     if spend.budget and spend.budget.total is not None:
-        yield Value("budget_dollars", {}, spend.budget.total)
+        yield MetricValue("budget_dollars", {}, spend.budget.total)
     if spend.budget and spend.budget.per_hour is not None:
-        yield Value("budget_dollars_per_second", {}, spend.budget.per_hour / HOUR_S)
+        yield MetricValue("budget_dollars_per_second", {}, spend.budget.per_hour / HOUR_S)
     if spend.is_spent:
-        yield Value("budget_remaining_seconds", {}, 0)
+        yield MetricValue("budget_remaining_seconds", {}, 0)
     elif spend.stops_in is not None:
-        yield Value("budget_remaining_seconds", {}, max(0.0, spend.stops_in.total_seconds()))
+        yield MetricValue("budget_remaining_seconds", {}, max(0.0, spend.stops_in.total_seconds()))

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from math import isnan, nan
 from typing import BinaryIO
 
-from cluster_reconciler.actors.numbers.formats import Log, format_of, is_event_file
+from cluster_reconciler.actors.numbers.formats import ScalarLog, format_of, is_event_file
 from cluster_reconciler.actors.numbers.rows import Cell, Numbers, Unusable, read_document
 from cluster_reconciler.actors.numbers.series import Collector, Series
 from cluster_reconciler.executors.patterns import lazy_pattern
@@ -30,7 +30,7 @@ class FileReader:
     def __init__(self, path: str, *, may_hold_old_rows: bool) -> None:
         self._path, self._may_hold_old_rows = path, may_hold_old_rows
         self._version: tuple[int, ...] = (0, 0)
-        self._log: Log | None = None
+        self._log: ScalarLog | None = None
         self._sample = b""
         self.numbers = Numbers()
         self.faults: tuple[str, ...] = ()

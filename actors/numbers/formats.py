@@ -34,7 +34,7 @@ _TENSORS = {
 """The field and the packed form of a tensor's value, by TensorFlow's code for its type."""
 
 
-class Log(ABC):
+class ScalarLog(ABC):
     """Parses a file piece by piece, as it grows."""
 
     def __init__(self, numbers: Numbers) -> None:
@@ -56,7 +56,7 @@ class Log(ABC):
         self.numbers.forget(f"is large, so only its last {megabytes:.3g} MB count for min and max")
 
 
-class _Lines(Log):
+class _LineLog(ScalarLog):
     def read(self, file: BinaryIO, size: int, most: int, *, is_growing: bool) -> None:
         file.seek(max(self.offset, size - 10_000))
         most = _affordable(most, file.read(10_000))
@@ -85,7 +85,7 @@ class _Lines(Log):
         """Add the line's numbers, and return whether the line is valid."""
 
 
-class JsonLines(_Lines):
+class JsonLines(_LineLog):
     """Parses a file with a JSON object on each line."""
 
     def _take(self, line: str) -> bool:
@@ -95,7 +95,7 @@ class JsonLines(_Lines):
         return row is not None
 
 
-class Csv(_Lines):
+class Csv(_LineLog):
     """Parses a table whose columns are separated by commas, semicolons or tabs."""
 
     _names: tuple[str, ...] = ()
@@ -164,7 +164,7 @@ class Csv(_Lines):
         return True
 
 
-class Events(Log):
+class TensorBoardLog(ScalarLog):
     """Parses the scalars in an event file of TensorBoard.
 
     The library decodes each event.  Its own file reader is not used, because that reads every image
@@ -218,10 +218,10 @@ def is_event_file(path: str) -> bool:
     return "tfevents" in path.rpartition("/")[2]
 
 
-def format_of(path: str, file: BinaryIO) -> type[Log] | None:
+def format_of(path: str, file: BinaryIO) -> type[ScalarLog] | None:
     """Tell a file's format from its name and its beginning.  Return None for a JSON document."""
     if is_event_file(path):
-        return Events
+        return TensorBoardLog
     suffix = path.rpartition(".")[2].lower()
     head = file.read(100_000).decode("utf-8-sig", errors="replace").strip()
     first, _, rest = head.partition("\n")

@@ -75,7 +75,7 @@ def with_contents(job: JobRecord, folder: str, mask: Callable[[str], str] = str)
 def is_untouched(folder: str, job: JobRecord) -> bool:
     """Return whether one `stat` of each file shows that `folder` has the very files of the job.
 
-    Otherwise it takes the folder's label to tell whose it is, and a `Checker` to compare it.
+    Otherwise it takes the folder's label to tell whose it is, and a `ContentChecker` to compare it.
     """
     if job.file_count or not job.listed:
         return False
@@ -89,7 +89,7 @@ def is_untouched(folder: str, job: JobRecord) -> bool:
     return True
 
 
-class Checker:
+class ContentChecker:
     """Compares folders with job records, and reads only the files that were written since."""
 
     def __init__(self, *, waits: bool = False) -> None:

@@ -134,11 +134,11 @@ class StartRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
         return max(self.began_at, _time_in(self.id) or self.began_at)
 
 
-class BadLine(Exception):
+class BadRecordLine(Exception):
     """A line in a file of job records is incomplete, edited or invalid."""
 
 
-class NewerLine(BadLine):
+class NewerLine(BadRecordLine):
     """A line in a file of job records has a newer format than this release can read."""
 
 
@@ -250,7 +250,7 @@ def _version_of(record: StartRecord | JobRecord) -> int:
 
 
 def decoded(content: bytes) -> StartRecord | JobRecord:
-    """Parse and validate one line of an untrusted file of records.  Raises BadLine."""
+    """Parse and validate one line of an untrusted file of records.  Raises BadRecordLine."""
     try:
         try:
             line = _LINE.decode(content)
@@ -259,26 +259,26 @@ def decoded(content: bytes) -> StartRecord | JobRecord:
         if line.version > VERSION:
             raise NewerLine
         if crc32(line.job or line.start) != line.checksum:
-            raise BadLine
+            raise BadRecordLine
         if line.job:
             return _checked_job(_JOB.decode(line.job))
         return _checked_start(msgspec.json.decode(line.start, type=StartRecord))
     except (ValueError, msgspec.DecodeError, RecursionError):
-        raise BadLine from None
+        raise BadRecordLine from None
 
 
 def _checked_job(job: JobRecord) -> JobRecord:
     _check_times(job.began_at, job.ended_at, job.fetched_at, job.checkpoint_at)
     if not (is_inside(job.outputs) and is_inside(job.checkpoint) and is_inside(job.patch)):
-        raise BadLine
+        raise BadRecordLine
     for copy in job.copies:
         _check_times(copy.at)
         if not is_inside(copy.folder):
-            raise BadLine
+            raise BadRecordLine
     if (job.start and not _ID.fullmatch(job.start)) or "\0" in job.node:
-        raise BadLine
+        raise BadRecordLine
     if not (0 <= job.attempt < 2**62 and abs(job.duration or 0) < 1e10):
-        raise BadLine
+        raise BadRecordLine
     if job.not_finite:
         numbers = job.numbers | {name: float(text) for name, text in job.not_finite.items()}
         return replace(job, numbers=numbers, not_finite={})
@@ -295,14 +295,14 @@ def _checked_start(start: StartRecord) -> StartRecord:
         if files := group.matrix_files:
             paths.append(files.folder)
             if not (files.pattern and is_inside(files.pattern) and 0 <= files.shards <= SHARDS_MAX):
-                raise BadLine
+                raise BadRecordLine
         summary_path = PurePosixPath(group.summary)
         if summary_path.is_absolute() or ".." in summary_path.parts:
-            raise BadLine
+            raise BadRecordLine
         paths += group.summary, group.workdir, *group.left_out, *group.left_out_paths
         paths += *group.scripts, *group.arguments
     if not _ID.fullmatch(start.id) or "/" in start.file or "\0" in "".join(paths):
-        raise BadLine
+        raise BadRecordLine
     return start
 
 
@@ -310,7 +310,7 @@ def _check_times(*times: datetime | None) -> None:
     """Refuse times that could not be compared with others, or converted to local time."""
     for at in times:
         if at is not None and (at.tzinfo is None or not 1970 <= at.year < 9999):
-            raise BadLine
+            raise BadRecordLine
 
 
 def is_inside(path: str) -> bool:

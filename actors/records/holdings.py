@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from cluster_reconciler.actors.records.contents import Checker
+from cluster_reconciler.actors.records.contents import ContentChecker
 from cluster_reconciler.messages.records import Condition, JobRecord
 
 _BEST_FIRST = "intact", "unchecked", "partial", "edited", "gone"
@@ -34,7 +34,7 @@ def holding_of(
     folder: str,
     presumed: JobRecord | None,
     jobs: Sequence[JobRecord],
-    checker: Checker,
+    checker: ContentChecker,
     *,
     is_labelled: bool,
 ) -> Holding | None:

@@ -19,11 +19,11 @@ from zlib import crc32
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.records.contents import Checker, is_untouched
+from cluster_reconciler.actors.records.contents import ContentChecker, is_untouched
 from cluster_reconciler.actors.records.format import (
     LINE_START,
     SUFFIX,
-    BadLine,
+    BadRecordLine,
     GroupRecord,
     NewerLine,
     StartRecord,
@@ -62,7 +62,7 @@ class RecordedStart(Struct):
         return {job.task: job for job in self.jobs.values()}
 
 
-class Content(Struct):
+class ParsedRecords(Struct):
     """A parsed file from `.results/`: a run's description, its job records, and any read errors."""
 
     start: StartRecord | None = None
@@ -72,14 +72,14 @@ class Content(Struct):
 
 def read_file(
     path: str, kept: dict[int, JobRecord] | None = None, sharing: Sharing | None = None
-) -> Content:
+) -> ParsedRecords:
     """Parse a file of job records, listing unusable lines in the result's `faults`.
 
     A missing file counts as empty.  A start repeats the line of each job that it keeps.  Such jobs
     are collected in `kept`, so that they need no decoding in the next file.
     """
     name = os.path.basename(path)
-    content = Content()
+    content = ParsedRecords()
     damaged = []
     newer = []
     sharing = sharing or Sharing()
@@ -93,7 +93,7 @@ def read_file(
             except NewerLine:
                 records = []
                 newer.append(str(number))
-            except BadLine:
+            except BadRecordLine:
                 records = [*_salvaged(line)]
                 if line.strip():
                     damaged.append(str(number))
@@ -153,7 +153,7 @@ def _salvaged(line: bytes) -> Iterator[StartRecord | JobRecord]:
     """Yield the intact records in a bad line, since damage to a line break joins two lines."""
     for piece in line.split(LINE_START)[1:]:
         for candidate in (piece, piece[:-1]):
-            with suppress(BadLine):
+            with suppress(BadRecordLine):
                 yield decoded(LINE_START + candidate)
                 break
 
@@ -179,7 +179,7 @@ class Records:
         self._homes = homes
         self._listed = cache(origins.names_in)
         self._real = cache(os.path.realpath)
-        self.checker = Checker()
+        self.checker = ContentChecker()
         self._by_inode = cache(_names_by_inode)
         self._holdings: dict[str, list[Holding]] = {}
         """What each recorded folder and its versions in `earlier/` hold."""
@@ -416,7 +416,7 @@ def read(homes: Iterable[str], only: str = "") -> Records:
 
 
 def condition_in(
-    folder: str, job: JobRecord, checker: Checker, records: Callable[[], Records]
+    folder: str, job: JobRecord, checker: ContentChecker, records: Callable[[], Records]
 ) -> Condition:
     """Return the condition of the job's outputs in `folder`, which a live run has found by label.
 

@@ -157,8 +157,8 @@ def _failure(node_id: LogicalNodeId, state: ClusterState, desired: ExpandedShape
 
 
 class ChangeWarnings:
-    """Produces warnings about stuck rolling updates, without repeating them in every reconcile
-    pass.
+    """Produces warnings about stuck rolling updates, without repeating them in every planning
+    cycle.
 
     An update is reported a second time only if it makes progress and then gets stuck again.
     """
@@ -175,7 +175,7 @@ class ChangeWarnings:
         state: ClusterState,
         desired: ExpandedShape,
     ) -> list[str]:
-        """Return any new warnings after a reconcile pass.  Call this after every pass.
+        """Return any new warnings after a planning cycle.  Call this after every cycle.
 
         There are two kinds: a rolling update is stuck, or other nodes depend on a stopped node.
         """

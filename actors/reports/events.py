@@ -427,7 +427,7 @@ def _has_jobs(desired: ExpandedShape) -> bool:
 class ClusterChanges:
     """Creates the events about the cluster as a whole, such as "all jobs have ended".
 
-    It compares each reconcile pass with the previous one, so that a change is reported only once.
+    It compares each planning cycle with the previous one, so that a change is reported only once.
     """
 
     def __init__(self) -> None:
@@ -447,7 +447,7 @@ class ClusterChanges:
         """Return events for what has changed in the cluster as a whole since the previous call,
         such as "all jobs have ended".
 
-        Call this after each planning pass, with the `plan` that the pass produced.
+        Call this after each planning cycle, with the `plan` that the cycle produced.
         """
         exhausted, self._exhausted = self._exhausted, plan.allocator_exhausted
         before, self._converged = self._converged, converged

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from datetime import datetime, timedelta
 
 from cluster_reconciler.actors.reports.event_kinds import EventKind
-from cluster_reconciler.actors.reports.waits import Wait
+from cluster_reconciler.actors.reports.waits import ShownWait
 from cluster_reconciler.actors.system.text import listed
 from cluster_reconciler.decider import ClusterState, ExpandedShape
 from cluster_reconciler.decider.lives.gathering import (
@@ -100,7 +100,7 @@ def _way_out(group: RunNodeGroupSpec) -> str:
     )
 
 
-def wait_of_released(gathering: Gathering, group: RunNodeGroupSpec, lacking: str) -> Wait:
+def wait_of_released(gathering: Gathering, group: RunNodeGroupSpec, lacking: str) -> ShownWait:
     """Return what a node is waiting for after its gang has made it give up its machine.
 
     A gang is a group whose nodes must start together.  If some of them get no machine, the others
@@ -108,12 +108,14 @@ def wait_of_released(gathering: Gathering, group: RunNodeGroupSpec, lacking: str
     retry state.
     """
     if has_given_up(gathering):
-        return Wait(f"`restart {group.group_id}`: its gang has rented machines in vain too often")
+        return ShownWait(
+            f"`restart {group.group_id}`: its gang has rented machines in vain too often"
+        )
     if gathering.pause is None:
         text = f"its gang: {lacking} must get a machine before it rents one again"
-        return Wait(text, None, WaitKind.GANG)
+        return ShownWait(text, None, WaitKind.GANG)
     until = ends_at(gathering, group)
-    return Wait("its gang's next try to get all its machines", until, WaitKind.GANG)
+    return ShownWait("its gang's next try to get all its machines", until, WaitKind.GANG)
 
 
 def _names(nodes: frozenset[LogicalNodeId]) -> str:

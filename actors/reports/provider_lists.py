@@ -8,7 +8,7 @@ from typing import assert_never
 
 from msgspec import Struct
 
-from cluster_reconciler.actors.reports.waits import Wait, wait_for_named
+from cluster_reconciler.actors.reports.waits import ShownWait, wait_for_named
 from cluster_reconciler.decider import ClusterState, ExpandedShape
 from cluster_reconciler.decider.addresses import address_of
 from cluster_reconciler.decider.lives.backlog import lacks_machine
@@ -75,15 +75,15 @@ def entry_statuses(
 
 
 def _state_of(entry: ListedProvider, group: NodeGroupId, state: ClusterState) -> EntryState:
-    before_first_pass = EntryState(Availability.CLOSED if entry.wait else Availability.OPEN)
-    return state.backlogs.get(group, Backlog()).entries.get(entry.provider, before_first_pass)
+    before_first_cycle = EntryState(Availability.CLOSED if entry.wait else Availability.OPEN)
+    return state.backlogs.get(group, Backlog()).entries.get(entry.provider, before_first_cycle)
 
 
 def _time_until(moment: datetime, now: datetime) -> timedelta:
     return timedelta(seconds=max(1, ceil((moment - now).total_seconds())))
 
 
-def wait_for_provider(group: NodeGroupId, state: ClusterState, desired: ExpandedShape) -> Wait:
+def wait_for_provider(group: NodeGroupId, state: ClusterState, desired: ExpandedShape) -> ShownWait:
     """Return the wait of a queued task, which names only the providers that may still take it."""
     services = {node for _, node in desired.references.get(group, ()) if group_of(node) != group}
     if awaited := sorted(node for node in services if address_of(node, state, desired) is None):
@@ -104,7 +104,7 @@ def wait_for_provider(group: NodeGroupId, state: ClusterState, desired: Expanded
         text = f"{_any_of(closed)} to open"
     else:
         text = "a provider, since all in its list are set aside"
-    return Wait(text, None, WaitKind.PROVIDER)
+    return ShownWait(text, None, WaitKind.PROVIDER)
 
 
 def _any_of(names: list[ProviderKind]) -> str:

@@ -15,14 +15,14 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.reports import location
 from cluster_reconciler.actors.reports.changes import Changes, Stall, on_trial
-from cluster_reconciler.actors.reports.life_status import Lives
+from cluster_reconciler.actors.reports.life_status import LifeStatuses
 from cluster_reconciler.actors.reports.money import spend_of, wait_for_budget
 from cluster_reconciler.actors.reports.provider_lists import EntryStatus, entry_statuses
 from cluster_reconciler.actors.reports.reasons import cause_of
 from cluster_reconciler.actors.reports.unlisted import NONE_UNLISTED, Unlisted
 from cluster_reconciler.actors.reports.waits import (
     NO_WAIT,
-    Wait,
+    ShownWait,
     end_of_stop_time,
     wait_for_named,
     wait_to_restart,
@@ -250,7 +250,7 @@ class ClusterStatus(Struct, frozen=True, gc=False):
     """The status of each node, sorted by group name and then by number."""
     requeue_at: datetime | None
     warnings: tuple[str, ...] = ()
-    """Problems that belong to no single node, such as a failed pass or leftover machines."""
+    """Problems that belong to no single node, such as a failed cycle or leftover machines."""
     unattended: timedelta | None = None
     """How long the nodes keep running if the reconciler goes away, or None if that is unknown.
     With several providers, it is the shortest of their times.
@@ -313,7 +313,7 @@ def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
     notes, restarted, codes = failures or {}, restarts or {}, exit_codes or {}
     repairs = Counter(n.record.group_id for n in listed_state.nodes.values() if n.under_repair)
     only = {*shown, *listed_state.nodes} if unlisted else None
-    lives = Lives(state, desired, now, costs or {}, groups, only)
+    lives = LifeStatuses(state, desired, now, costs or {}, groups, only)
     changes, order = Changes(state, desired, now), StopOrder.of(listed_state, now)
 
     def status_of(node_id: LogicalNodeId) -> NodeStatus:
@@ -323,13 +323,15 @@ def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
         if node_id in changes.spared:
             spec = node.record.desired
         if node_id in held_back and needs_repair(node):
-            wait = Wait(_turn_for_repair(repairs[node.record.group_id]), requeue_at, WaitKind.TURN)
+            wait = ShownWait(
+                _turn_for_repair(repairs[node.record.group_id]), requeue_at, WaitKind.TURN
+            )
         elif order.until and node.pending is None and order.holds(node):
             wait = _wait_to_stop(order, node)
         elif desired.references and (named := awaited(node, state, desired)):
             wait = wait_for_named(named, desired)
         elif node_id in changes.spared and is_steady(node, node.record.desired):
-            wait = Wait(changes.waits[node.record.group_id], None, WaitKind.TURN)
+            wait = ShownWait(changes.waits[node.record.group_id], None, WaitKind.TURN)
         elif node_id in held_back and node.record.stage is not NodeStage.DESTROYED:
             wait = _wait_for_limit(wait_for_budget(node, state.account, desired.shape), requeue_at)
         else:
@@ -387,7 +389,7 @@ def job_status(
     name: LogicalNodeId,
     state: ClusterState,
     desired: ExpandedShape,
-    lives: Lives,
+    lives: LifeStatuses,
     now: datetime,
     retry: RetryPolicy,
 ) -> NodeStatus:
@@ -461,7 +463,7 @@ def _is_spare(node: ManagedNode | None, now: datetime) -> bool:
 
 
 def _with_lives_and_stops(
-    nodes: tuple[NodeStatus, ...], lives: Lives, desired: ExpandedShape
+    nodes: tuple[NodeStatus, ...], lives: LifeStatuses, desired: ExpandedShape
 ) -> tuple[NodeStatus, ...]:
     if lives.groups:
         nodes = tuple(_with_life(n, lives) if n.node in lives.groups else n for n in nodes)
@@ -500,7 +502,7 @@ def _as_listing(task: NodeStatus) -> NodeStatus:
     return task
 
 
-def _with_life(node: NodeStatus, lives: Lives) -> NodeStatus:
+def _with_life(node: NodeStatus, lives: LifeStatuses) -> NodeStatus:
     node = replace(node, **lives.fields(node.node, node.group))
     wait = lives.wait(node.node, node.group)
     if wait is None or (wait is NO_WAIT and node.wait_kind is WaitKind.NAMED_NODES):
@@ -508,16 +510,16 @@ def _with_life(node: NodeStatus, lives: Lives) -> NodeStatus:
     return replace(node, waits_for=wait.what, until=wait.until, wait_kind=wait.kind)
 
 
-def _wait_for_limit(money: str | None, requeue_at: datetime | None) -> Wait:
+def _wait_for_limit(money: str | None, requeue_at: datetime | None) -> ShownWait:
     if money:
-        return Wait(money, None, WaitKind.BUDGET)
-    return Wait("its turn under its provider's limit", requeue_at, WaitKind.TURN)
+        return ShownWait(money, None, WaitKind.BUDGET)
+    return ShownWait("its turn under its provider's limit", requeue_at, WaitKind.TURN)
 
 
-def _wait_to_stop(order: StopOrder, node: ManagedNode) -> Wait:
+def _wait_to_stop(order: StopOrder, node: ManagedNode) -> ShownWait:
     awaited = sorted(order.awaited(node), key=natural_order)
     until = max(order.until[node_id] for node_id in awaited)
-    return Wait(f"{listed(awaited)} to stop first", until if until < END_OF_TIME else None)
+    return ShownWait(f"{listed(awaited)} to stop first", until if until < END_OF_TIME else None)
 
 
 def _turn_for_repair(others: int) -> str:
@@ -526,7 +528,7 @@ def _turn_for_repair(others: int) -> str:
     return f"its turn: {others} of its group {'is' if others == 1 else 'are'} being restarted"
 
 
-_NO_ATTEMPT_ID = Wait(
+_NO_ATTEMPT_ID = ShownWait(
     "an attempt id, and this run has used up all of them", None, WaitKind.ATTEMPT_ID
 )
 
@@ -557,7 +559,7 @@ def _missing(
 
     `exhausted` means that the node can never start, because the run has used up its attempt ids.
     """
-    wait = _NO_ATTEMPT_ID if exhausted else Wait("the next pass", now, WaitKind.TURN)
+    wait = _NO_ATTEMPT_ID if exhausted else ShownWait("the next pass", now, WaitKind.TURN)
     return NodeStatus(
         node=spec.logical_node_id,
         group=spec.group_id,
@@ -584,7 +586,7 @@ def _node_status(
     node_id: LogicalNodeId,
     node: ManagedNode,
     spec: LogicalNodeSpec | None,
-    wait: Wait,
+    wait: ShownWait,
     failure: FailureNote | None,
     *,
     restarts: int,
@@ -632,7 +634,7 @@ def _wait(
     now: datetime,
     exhausted: bool,
     retry: RetryPolicy,
-) -> Wait:
+) -> ShownWait:
     if spec is not None and is_steady(node, spec):
         return NO_WAIT  # The table below says the same, but takes longer.
     if node.life is not None and node.record.stage is not NodeStage.DESTROYED:
@@ -650,23 +652,23 @@ def _wait(
             if killed_at := end_of_stop_time(node, now, retry):
                 text, until = _stop_of(node), killed_at
             only = " (adopt only)" if node.pending.adopt_only else ""
-            return Wait(f"{text}, {node.pending.id}{only}", until, kind)
+            return ShownWait(f"{text}, {node.pending.id}{only}", until, kind)
         case "restart" if exhausted:
             return _NO_ATTEMPT_ID
         case "await restart":
             return wait_to_restart(until)
         case "cleanup backoff":
-            return Wait("the next try of its cleanup", until, WaitKind.POLL)
+            return ShownWait("the next try of its cleanup", until, WaitKind.POLL)
         case "await join":
             text, own_limit = wait_to_start(node, now, retry)
             has_limit = start_allowance(node) != IN_QUEUE  # That deadline only stands for "never".
-            return Wait(text, own_limit or (until if has_limit else None))
+            return ShownWait(text, own_limit or (until if has_limit else None))
         case "backoff":
             if is_suspected_gone(node):
-                return Wait(f"the next try of {_LOOK_FOR_MISSING}", until, WaitKind.POLL)
+                return ShownWait(f"the next try of {_LOOK_FOR_MISSING}", until, WaitKind.POLL)
             probing = node.progress is not None and node.progress.wait is ProgressWait.ENDPOINT
             text = "the next look for its address" if probing else "the next try"
-            return Wait(text, until, WaitKind.POLL)
+            return ShownWait(text, until, WaitKind.POLL)
         case _:
             return NO_WAIT
 

@@ -28,7 +28,7 @@ _STOPS = frozenset(
 )
 
 
-class Wait(NamedTuple):
+class ShownWait(NamedTuple):
     """What a node is waiting for, and until when, as shown in the status.
 
     `what` completes the phrase "waits for", as in "its restart after a failure".
@@ -39,18 +39,18 @@ class Wait(NamedTuple):
     kind: WaitKind | None = WaitKind.OTHER
 
 
-NO_WAIT = Wait(None, None, None)
+NO_WAIT = ShownWait(None, None, None)
 
 
-def wait_to_restart(until: datetime | None) -> Wait:
+def wait_to_restart(until: datetime | None) -> ShownWait:
     """Return the status description of a failed node that waits to be restarted at `until`."""
-    return Wait("its restart after a failure", until, WaitKind.RESTART)
+    return ShownWait("its restart after a failure", until, WaitKind.RESTART)
 
 
-def wait_for_named(named: Iterable[LogicalNodeId], desired: ExpandedShape) -> Wait:
+def wait_for_named(named: Iterable[LogicalNodeId], desired: ExpandedShape) -> ShownWait:
     """Return the wait of a node that needs the addresses of the `named` nodes."""
     names = (f"{name} (stopped)" if name in desired.stopped else name for name in named)
-    return Wait(" and ".join(names) + " to be running", None, WaitKind.NAMED_NODES)
+    return ShownWait(" and ".join(names) + " to be running", None, WaitKind.NAMED_NODES)
 
 
 def wait_to_start(

@@ -12,7 +12,7 @@ from cluster_reconciler.messages.records import JobRecord, TaskKey, task_key
 NUMBER_DIGITS_MAX = 6
 
 
-class Standing(Struct, frozen=True):
+class StandingJobs(Struct, frozen=True):
     """The records of the earlier jobs whose results or files a resumed run can build on."""
 
     records: dict[TaskKey, JobRecord]
@@ -30,14 +30,14 @@ def standing_in(
     asked: Iterable[TaskKey] = (),
     *,
     past_false_starts: bool = False,
-) -> Standing:
+) -> StandingJobs:
     """Choose, for each task, the earlier job whose result or files a resumed run can build on.
 
     `starts` has the records of each `up` command so far, oldest first.  The tasks in `asked` count
     as requested by the last `up`, which puts their older results in doubt.  With
     `past_false_starts`, a job that failed before its command began only puts them in doubt too.
     """
-    standing, closed, wanted_later = Standing({}, set()), set[TaskKey](), set[TaskKey]()
+    standing, closed, wanted_later = StandingJobs({}, set()), set[TaskKey](), set[TaskKey]()
     anew: set[TaskKey] = set()
     has_begun_anew = False
     for start, latest, wanted in _with_tasks(reversed(starts)):

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.jobs import with_rows_of
 from cluster_reconciler.actors.control.run_dir import projects
-from cluster_reconciler.actors.control.run_dir.folder import Origin, RunFolder, RunRecord
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder, RunOwner, RunRecord
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.logs.journal import EventReader
 from cluster_reconciler.actors.records.format import StartRecord
@@ -37,7 +37,7 @@ from cluster_reconciler.messages import ClusterShape, NodeGroupId
 from cluster_reconciler.messages.lives import Move
 
 
-def move_of(folder: RunFolder, record: RunRecord | Origin, loaded: LoadedShape) -> Move | None:
+def move_of(folder: RunFolder, record: RunRecord | RunOwner, loaded: LoadedShape) -> Move | None:
     """Return how the run's project has moved, if `loaded` is its shape file in the new place."""
     before = record.owner or record.first_file
     move = Move(os.path.dirname(before), os.path.dirname(loaded.file))
@@ -51,7 +51,7 @@ def move_of(folder: RunFolder, record: RunRecord | Origin, loaded: LoadedShape) 
 
 
 def follow_move(
-    folder: RunFolder, record: RunRecord | Origin, loaded: LoadedShape, inform: Inform
+    folder: RunFolder, record: RunRecord | RunOwner, loaded: LoadedShape, inform: Inform
 ) -> None:
     """Correct the paths in the run's state file if the project's folder has moved.
 

@@ -17,13 +17,13 @@ from cluster_reconciler.actors.control.run_dir.intake import (
 )
 from cluster_reconciler.actors.control.run_dir.projects import full_name
 from cluster_reconciler.actors.control.run_dir.recorded import add_left_behind
-from cluster_reconciler.actors.records.contents import Checker
+from cluster_reconciler.actors.records.contents import ContentChecker
 from cluster_reconciler.actors.records.groups import recorded_providers, with_former_rows
 from cluster_reconciler.actors.records.homes import homes_for, homes_of, state_home
 from cluster_reconciler.actors.records.judge import FreshnessJudge, sources_by_group
 from cluster_reconciler.actors.records.reader import RecordedStart, Records, read
 from cluster_reconciler.actors.records.writer import noted_start
-from cluster_reconciler.actors.resume.history import Standing, numbered, standing_in
+from cluster_reconciler.actors.resume.history import StandingJobs, numbered, standing_in
 from cluster_reconciler.actors.shapes.former_settings import specs_elsewhere, with_former
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.executors.kinds import DEFAULT
@@ -174,7 +174,7 @@ def history_of(loaded: LoadedShape, only: str = "", *, restores_deleted: bool = 
             homes[:0] = sorted({in_state, *before.values()} - {*homes})
     found = read(homes, only)
     found.faults += faults
-    found.checker = Checker(waits=True)
+    found.checker = ContentChecker(waits=True)
     for start in found.starts:
         # A controller gets these from a laptop, whose state directory lies elsewhere.
         if any(found.home_of(job) == in_state for job in [*start.jobs.values()][:1]):
@@ -305,7 +305,7 @@ def results_under_old_name(loaded: LoadedShape, history: History) -> list[str]:
     return []
 
 
-def still_counting(standing: Standing, assessment: Assessment) -> dict[TaskKey, JobRecord]:
+def still_counting(standing: StandingJobs, assessment: Assessment) -> dict[TaskKey, JobRecord]:
     """Return the job records in `standing`, without the successes that cannot be trusted.
 
     Once the user has asked to repeat a job, its old success is trusted only if `assessment` proves

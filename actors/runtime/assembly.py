@@ -44,7 +44,7 @@ from cluster_reconciler.actors.runtime.takeover.first_contact import POLL, First
 from cluster_reconciler.actors.runtime.takeover.leases import Resumed, Takeover
 from cluster_reconciler.actors.runtime.wall_clock import WallClock
 from cluster_reconciler.actors.store.file import RunStore
-from cluster_reconciler.actors.store.run_record import StoredStateTracker
+from cluster_reconciler.actors.store.tracker import StoredStateTracker
 from cluster_reconciler.actors.store.writer import WAIT_S, StoreWriter
 from cluster_reconciler.actors.swarm.listener import SwarmListener, SwarmSource
 from cluster_reconciler.actors.system.actor import ActorSystem
@@ -56,7 +56,7 @@ from cluster_reconciler.actors.system.timers import ThreadTimers
 from cluster_reconciler.decider import ClusterState, ManagedNode, RetryPolicy, later
 from cluster_reconciler.decider.state import is_live, lifecycle_of
 from cluster_reconciler.executors import Executors
-from cluster_reconciler.executors.backlog import Backlog
+from cluster_reconciler.executors.backlog import BackgroundQueue
 from cluster_reconciler.executors.capabilities import Capabilities, by_kind
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.keeper.recent_output import REDRAWN
@@ -113,7 +113,7 @@ SAFETY_TICK = timedelta(seconds=30)
 LEASE_CHECK = timedelta(seconds=30)
 
 
-class Settings(Struct, frozen=True):
+class ClusterSettings(Struct, frozen=True):
     """The checked settings of `Cluster.start`.  Those with a default are not set by `up`."""
 
     retry: RetryPolicy
@@ -158,7 +158,7 @@ class Assembly:
         providers: Sequence[Provider],
         swarm: SwarmSource,
         takeover: Takeover,
-        settings: Settings,
+        settings: ClusterSettings,
     ) -> None:
         self._providers = tuple(providers)
         self._know_exit_codes = by_kind(providers, lambda can: can.exit_codes)
@@ -175,7 +175,9 @@ class Assembly:
         self._timers = ThreadTimers(self.clock)
         self.subscriptions = Subscriptions(shown=self._wall.event)
         # The swarm may be the program's own, and block.
-        self._over: Backlog[AttemptIdentity] = Backlog("swarm-retire", self._retire, 1)
+        self._over: BackgroundQueue[AttemptIdentity] = BackgroundQueue(
+            "swarm-retire", self._retire, 1
+        )
         self.host = RuntimeHost(
             self.clock,
             self._timers,
@@ -238,7 +240,9 @@ class Assembly:
             linking,
         )
         self._live = RunLiveFiles(self._providers, self.driver, self._wall.moment)
-        self._results: Backlog[ClusterEvent] = Backlog("results", self._publish_when_stored, 1)
+        self._results: BackgroundQueue[ClusterEvent] = BackgroundQueue(
+            "results", self._publish_when_stored, 1
+        )
         self._provenance.input_check = self.recorder.input_check
         self._executors.carry_out, self.actor.changed = self._carry_out, self._changed
 
@@ -317,7 +321,7 @@ class Assembly:
         return self._writer is None or self._writer.is_stored_within(seconds)
 
     def begin(self) -> None:
-        """Start the cluster's background components, and queue the first reconcile pass.
+        """Start the cluster's background components, and queue the first planning cycle.
 
         The components include the driver, the tracking of nodes that join or are lost, and the
         monitors of spending, hosts and resource usage.
@@ -682,7 +686,7 @@ def assembled(
     providers: Sequence[Provider],
     swarm: SwarmSource | None,
     takeover: Takeover,
-    settings: Settings,
+    settings: ClusterSettings,
 ) -> Iterator[Assembly]:
     """Create a cluster's driver, executors and monitors, and yield them as an `Assembly`.
 

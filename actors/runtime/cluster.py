@@ -25,7 +25,7 @@ from cluster_reconciler.actors.runtime.arguments import (
     refuse_unable_providers,
     refuse_wrong_kind,
 )
-from cluster_reconciler.actors.runtime.assembly import Assembly, Settings
+from cluster_reconciler.actors.runtime.assembly import Assembly, ClusterSettings
 from cluster_reconciler.actors.runtime.drain_time import fit_stops_to_calls
 from cluster_reconciler.actors.runtime.draining import Draining
 from cluster_reconciler.actors.runtime.driver_calls import DriverCalls
@@ -57,10 +57,10 @@ from cluster_reconciler.actors.runtime.snapshots import (
     with_later_steps,
     with_pinned,
 )
+from cluster_reconciler.actors.runtime.takeover.from_store import unattended_of
 from cluster_reconciler.actors.runtime.takeover.leases import Takeover
-from cluster_reconciler.actors.runtime.takeover.resume import unattended_of
 from cluster_reconciler.actors.store.first_state import FoundMachines
-from cluster_reconciler.actors.system.orders import Order, giving
+from cluster_reconciler.actors.system.orders import OrderName, giving
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.log import logger
@@ -80,7 +80,8 @@ from cluster_reconciler.messages.spec_changes import code_that_stays
 class RunningCluster(Orders):
     """A cluster that is running.  Its methods may be called from any thread.
 
-    `Launch.begin` makes one.  `up` uses it as it is, and programs use its subclass `Cluster`.
+    `PreparedStart.begin` makes one.  `up` uses it as it is, and programs use its subclass
+    `Cluster`.
     """
 
     def __init__(
@@ -88,7 +89,7 @@ class RunningCluster(Orders):
         assembly: Assembly,
         providers: Sequence[Provider],
         takeover: Takeover,
-        settings: Settings,
+        settings: ClusterSettings,
         snapshots: Snapshots,
     ) -> None:
         """Create a cluster from its components."""
@@ -221,7 +222,7 @@ class RunningCluster(Orders):
         if names := tuple(group for group in groups if group in lives):
             self._order_with_code(OrderNodes("update", names))
         if others := [node for group in groups.keys() - lives.keys() for node in groups[group]]:
-            with giving(Order("update_code", tuple(others))):
+            with giving(OrderName("update_code", tuple(others))):
                 self.restart(others)
 
     def abandon_outputs(self) -> None:
@@ -231,7 +232,7 @@ class RunningCluster(Orders):
         On rented machines, those files are lost.  On machines that cost nothing, the provider
         leaves them in place.
         """
-        # Wait for the driver, so that a drain that was just accepted has had its first pass.
+        # Wait for the driver, so that a drain that was just accepted has had its first cycle.
         self._calls.ask(StatusQuery())
         if self.is_draining:
             self._drain.limit_rescues(timedelta(0))
@@ -340,7 +341,7 @@ class RunningCluster(Orders):
         while True:
             with self.internals.budget_first():
                 in_time = self._calls.wait_converged(generation, deadline - monotonic())
-                status = self.status()  # A node may have been lost since the last pass.
+                status = self.status()  # A node may have been lost since the last cycle.
             refuse_if_spent(status)
             if not in_time:
                 raise NotConverged(status)

@@ -17,7 +17,7 @@ from cluster_reconciler.messages import LogicalNodeSpec, ProviderKind, ProviderL
 from cluster_reconciler.messages.addresses import references_in
 from cluster_reconciler.messages.boot import DEFAULT_STOP_TIME, KILL_TIME, NO_TIME
 
-SPARE_TIME = timedelta(minutes=1)
+TIME_MARGIN = timedelta(minutes=1)
 """The time added to a cluster's shutdown timeout, beyond what its nodes need to stop, to allow for
 provider calls, retries and the final check for leftover machines.
 """
@@ -36,7 +36,7 @@ def default_limit(nodes: Collection[LogicalNodeSpec], limits: Limits) -> timedel
     """
     at_once = _time_to_stop(nodes, limits, KILL_TIME)
     in_order = _time_before_named(nodes, limits) + _time_to_stop(_named(nodes), limits, KILL_TIME)
-    return max(DRAIN_TIMEOUT, max(at_once, in_order) + SPARE_TIME)
+    return max(DRAIN_TIMEOUT, max(at_once, in_order) + TIME_MARGIN)
 
 
 def time_to_wait(
@@ -50,7 +50,7 @@ def time_to_wait(
     if not (named := _named(nodes)):
         return None
     if limit >= default_limit(nodes, limits):
-        return _time_before_named(nodes, limits) + SPARE_TIME / 2
+        return _time_before_named(nodes, limits) + TIME_MARGIN / 2
     return longest_wait(limit, (node.boot for node in named))
 
 
@@ -178,6 +178,6 @@ class DrainDeadline:
             fetched = sum(node.life.fetched_most for node in nodes if node.life)
             leases = sum(node.record.lease is not None for node in nodes)
             if fetched != self._fetched or leases < (self._leases or 0):
-                self._at = max(self._at, now + SPARE_TIME.total_seconds())
+                self._at = max(self._at, now + TIME_MARGIN.total_seconds())
             self._fetched, self._leases, self._next_look = fetched, leases, now + LOOK_S
         return self._at - monotonic()

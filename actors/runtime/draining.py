@@ -7,7 +7,7 @@ from datetime import timedelta
 from cluster_reconciler.actors.runtime.assembly import Assembly
 from cluster_reconciler.actors.runtime.drain_time import (
     LOOK_S,
-    SPARE_TIME,
+    TIME_MARGIN,
     DrainDeadline,
     default_limit,
     fit_stops_to_drain,
@@ -104,7 +104,7 @@ class Draining:
         deadline = DrainDeadline(limit, None if is_fixed else self._assembly.state)
         fit_stops_to_drain(self._providers, limit, specs, limits)
         if is_fixed:  # Leave time to destroy the machines after rescuing their files.
-            self.limit_rescues(limit - min(limit, SPARE_TIME) / 2)
+            self.limit_rescues(limit - min(limit, TIME_MARGIN) / 2)
         return generation, deadline
 
     def limit_rescues(self, limit: timedelta) -> None:

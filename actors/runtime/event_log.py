@@ -55,7 +55,7 @@ logged in full.
 """
 
 
-class _Seen(Struct):
+class _Logged(Struct):
     """The failures and progress messages already logged for one node, so that repeats can be
     skipped.
 
@@ -98,7 +98,7 @@ class LogFolding:
         """
         self._stable_after = stable_after
         self._repeats, self._echoes = RepeatedFailureFilter(), Echoes()
-        self._nodes: dict[LogicalNodeId, _Seen] = {}
+        self._nodes: dict[LogicalNodeId, _Logged] = {}
 
     def line(self, event: ClusterEvent) -> str | None:
         """Return the text to log for the event, or None to suppress it."""
@@ -138,14 +138,14 @@ class LogFolding:
             text = f"{text[:REPEATED_MAX]}..."
         return f"{text} (seen {count} times)" if count > 1 else text
 
-    def _seen(self, node: LogicalNodeId, now: datetime) -> _Seen:
+    def _seen(self, node: LogicalNodeId, now: datetime) -> _Logged:
         history = self._nodes.get(node)
         since = history.ready_since if history is not None else None
         if since is not None and now - since >= self._stable_after:
             self._forget(node)
             history = None
         if history is None:
-            history = self._nodes[node] = _Seen(set(), set())
+            history = self._nodes[node] = _Logged(set(), set())
         return history
 
     def _forget(self, node: LogicalNodeId) -> None:

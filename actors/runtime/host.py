@@ -42,7 +42,7 @@ _LEVELS = {
 
 
 class PassNews:
-    """The result of the latest reconcile pass, shared with threads that wait for the cluster."""
+    """The result of the latest planning cycle, shared with threads that wait for the cluster."""
 
     def __init__(self) -> None:
         self.changed = threading.Condition()
@@ -56,7 +56,7 @@ class PassNews:
         self.closed = False
 
     def publish(self, generation: int, converged: bool) -> None:
-        """Record the result of a reconcile pass, and wake the waiting threads if it has changed."""
+        """Record the result of a planning cycle, and wake the waiting threads if it has changed."""
         if (generation, converged) == (self.generation, self.converged):
             return  # No lock is needed: only this thread changes them.
         with self.changed:
@@ -135,7 +135,7 @@ class RuntimeHost:
         if self._recording is not None:
             self._recording.woken_at(moment)
         if moment == self._woken_at:
-            return  # Most passes don't change it, and the timers' thread is not woken.
+            return  # Most cycles don't change it, and the timers' thread is not woken.
         self._woken_at = moment
         if moment is None:
             self._timers.cancel("deadline")
@@ -164,8 +164,8 @@ class RuntimeHost:
         if logger.wants("WARNING" if event.kind in COUNTED else level):
             self._log(event, level)
 
-    def pass_done(self, generation: int, converged: bool) -> None:
-        """Tell waiting threads the outcome of a reconcile pass: whether the nodes now match version
+    def cycle_done(self, generation: int, converged: bool) -> None:
+        """Tell waiting threads the outcome of a planning cycle: whether the nodes now match version
         `generation` of the desired shape.
         """
         self.news.publish(generation, converged)

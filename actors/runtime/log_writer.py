@@ -14,7 +14,7 @@ from cluster_reconciler.actors.logs.journal import Journal
 from cluster_reconciler.actors.logs.scalars_follower import ScalarsFollower
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
-from cluster_reconciler.actors.runtime.subscriptions import Reader
+from cluster_reconciler.actors.runtime.subscriptions import UnreadEvents
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.messages.addresses import group_of
 
@@ -47,7 +47,7 @@ class LogWriter:
         self._folder = folder
         self._internals = cluster.internals
         self._journal = Journal(folder, self._catch_up, self._is_job)
-        self._events: Reader | None = None
+        self._events: UnreadEvents | None = None
         self._attempts: dict[str | None, int | None] = {}
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="journal", daemon=True)

@@ -14,7 +14,7 @@ from cluster_reconciler.actors.driver.moment import Moment
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.runtime.errors import BudgetSpent, JobsFailed
 from cluster_reconciler.actors.runtime.shape_edits import scaled
-from cluster_reconciler.actors.system.orders import Order, giving
+from cluster_reconciler.actors.system.orders import OrderName, giving
 from cluster_reconciler.decider import ClusterState, RetryPolicy
 from cluster_reconciler.decider.state import owes_outputs, owes_result
 from cluster_reconciler.messages import (
@@ -80,7 +80,7 @@ class Orders(ABC):
         wanted = {**(counts or {}), **more}
         with self._scaling:
             shape = scaled(self.shape, wanted)
-            with giving(Order("scale", _names(wanted))):
+            with giving(OrderName("scale", _names(wanted))):
                 self.update_desired(shape)
 
     def remove_nodes(self, nodes: str | Iterable[str]) -> None:

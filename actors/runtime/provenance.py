@@ -197,11 +197,11 @@ class Provenance:
             return
         before = self._copies_of(node)
         self.prune_copies(node, newest)
-        spare = [folder for folder in _put_back(node) if folder in before and folder < newest]
-        if spare and self._copies_of(node) == before:
-            staging.remove_copy(spare[0])
+        older = [folder for folder in _put_back(node) if folder in before and folder < newest]
+        if older and self._copies_of(node) == before:
+            staging.remove_copy(older[0])
             text = "{}: the disk is full, so its old checkpoints in {} were removed"
-            logger.warning(text, node.record.logical_node_id, spare[0])
+            logger.warning(text, node.record.logical_node_id, older[0])
 
     def _set_aside(self, node: ManagedNode) -> None:
         """Clear away an earlier run's checkpoints, for a job that is starting from scratch.

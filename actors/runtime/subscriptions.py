@@ -61,7 +61,7 @@ class Subscriptions:
         self._past = _lanes(past_max)
         self._published = 0
         self._lock = threading.Lock()
-        self._readers: list[weakref.ref[Reader]] = []
+        self._readers: list[weakref.ref[UnreadEvents]] = []
         """The subscribers, held weakly so that a subscription ends when its iterator is dropped."""
         self._closed = False
 
@@ -108,13 +108,14 @@ class Subscriptions:
         """
         return _read_gathered(self.reader(past=True))
 
-    def reader(self, *, past: bool) -> "Reader":
-        """Subscribe to the cluster's events, and return a `Reader` that can be polled for them.
+    def reader(self, *, past: bool) -> "UnreadEvents":
+        """Subscribe to the cluster's events, and return `UnreadEvents`, which can be polled for
+        them.
 
         If `past` is true, the reader starts with the earlier events that are still buffered.
         """
         lanes = _lanes(self._events_max)
-        reader = Reader(lanes)
+        reader = UnreadEvents(lanes)
         with self._lock:
             if past:
                 for lane, kept in zip(lanes, self._past, strict=True):
@@ -133,16 +134,16 @@ class Subscriptions:
             for reader in self._live_readers():
                 reader.close()
 
-    def _live_readers(self) -> "list[Reader]":
+    def _live_readers(self) -> "list[UnreadEvents]":
         return [reader for known in self._readers if (reader := known()) is not None]
 
 
-def _read(reader: "Reader") -> Iterator[ClusterEvent]:
+def _read(reader: "UnreadEvents") -> Iterator[ClusterEvent]:
     while events := reader.get():
         yield from events
 
 
-def _read_gathered(reader: "Reader") -> Iterator[ClusterEvent]:
+def _read_gathered(reader: "UnreadEvents") -> Iterator[ClusterEvent]:
     while reader.gather():
         yield from reader.take_all()
 
@@ -192,7 +193,7 @@ def _lanes(capacity: int) -> tuple[_Lane, _Lane]:
     return _Lane(capacity, _EVENTS_DROPPED), _Lane(capacity, _OUTPUT_DROPPED, _ONLY_OUTPUT)
 
 
-class Reader:
+class UnreadEvents:
     """The unread events of one subscriber."""
 
     def __init__(self, lanes: tuple[_Lane, _Lane]) -> None:

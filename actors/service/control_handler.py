@@ -28,7 +28,7 @@ from cluster_reconciler.actors.logs.scalars_follower import ScalarsFollower
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind, queued_text
 from cluster_reconciler.actors.reports.unlisted import EXAMPLES, NONE_UNLISTED, Unlisted
 from cluster_reconciler.actors.runtime.errors import ClusterClosed, ClusterError
-from cluster_reconciler.actors.runtime.subscriptions import Reader, is_about_output
+from cluster_reconciler.actors.runtime.subscriptions import UnreadEvents, is_about_output
 from cluster_reconciler.actors.service import hosts
 from cluster_reconciler.actors.service.callers import Callers
 from cluster_reconciler.actors.service.changes import file_edits, warm
@@ -36,7 +36,7 @@ from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
 from cluster_reconciler.actors.service.changes.other_values import other_values
 from cluster_reconciler.actors.service.exec import ExecRouter
 from cluster_reconciler.actors.service.own_files import output_event
-from cluster_reconciler.actors.service.phase import Phase, RunPhase
+from cluster_reconciler.actors.service.phase import RunPhase, ServicePhase
 from cluster_reconciler.actors.service.run_results import RunResults
 from cluster_reconciler.actors.service.status_file import StatusFile
 from cluster_reconciler.actors.service.status_view import job_views, run_status
@@ -136,7 +136,7 @@ class ControlHandler:
         self._status_file = StatusFile(run.folder)
         self._file_check = file_edits.FileCheck(run.folder)
         self._queues = _QueueEvents()
-        self._events: Reader | None = None
+        self._events: UnreadEvents | None = None
         self._recording = threading.Lock()
         self._progress, self._attempts = FetchProgress(), dict[str | None, int | None]()
 
@@ -229,7 +229,7 @@ class ControlHandler:
         if self._server is not None:
             self._server.close()
 
-    def _record(self, events: Reader) -> None:
+    def _record(self, events: UnreadEvents) -> None:
         while events.gather(EventKind.RESULT if self._is_awaited else None):
             self._catch_up()
             if self._is_awaited and self._has_new_result:
@@ -284,7 +284,7 @@ class ControlHandler:
         while not self._closed.wait(TICK_S):
             self._journal.flush()
             desired = self._desired
-            if desired and desired.is_spent and self._phase.advance(Phase.ENDING):
+            if desired and desired.is_spent and self._phase.advance(ServicePhase.ENDING):
                 self._down()
             if self._abandons and desired and desired.cluster.is_draining:
                 with suppress(ClusterError):  # Repeat on each tick, as more commands end.
@@ -338,7 +338,7 @@ class ControlHandler:
             self._status_file.write(status, moment)
 
     def _end(self) -> None:
-        if self._phase.advance(Phase.ENDING):
+        if self._phase.advance(ServicePhase.ENDING):
             self.note("`down` ends the run")
             self._down()
 

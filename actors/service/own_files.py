@@ -56,7 +56,7 @@ class PrivateFiles:
         self.create()
 
 
-class OwnFiles:
+class OwnRunFiles:
     """Follows a cluster to its end, so that its results and logs can be read at any time."""
 
     def __init__(
@@ -117,10 +117,10 @@ class OwnFiles:
 
 def files_in_memory(
     cluster: RunningCluster, shape: ClusterShape, project: str, logs: Path
-) -> OwnFiles:
+) -> OwnRunFiles:
     """Return the files of a cluster that has no store and no name, even after it has closed."""
     loaded = ProgramShape(
         (), name="", file="", shape=shape, run_id_line=None, is_short=False, project=project
     )
     private = PrivateFiles(None, logs)
-    return OwnFiles(cluster, loaded, private.folder, private)
+    return OwnRunFiles(cluster, loaded, private.folder, private)

@@ -15,7 +15,7 @@ from cluster_reconciler.actors.reports.status import ClusterStatus
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.runtime.errors import ClusterClosed, DriverDied
 from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
-from cluster_reconciler.actors.service.own_files import OwnFiles
+from cluster_reconciler.actors.service.own_files import OwnRunFiles
 from cluster_reconciler.actors.service.phase import RunPhase
 from cluster_reconciler.actors.service.run_results import at_the_end, final_results
 from cluster_reconciler.actors.service.status_view import view_of_run
@@ -26,7 +26,7 @@ from cluster_reconciler.executors.made_from import Fingerprinter
 class ClusterSource:
     """Reads a run from the cluster itself, even after `close`."""
 
-    def __init__(self, files: OwnFiles) -> None:
+    def __init__(self, files: OwnRunFiles) -> None:
         self._files = files
 
     def files(self) -> RunFolder:
@@ -78,9 +78,9 @@ class ClusterSource:
     def judged(self, status: RunStatus) -> Judged:
         """Add the verdicts and numbers from the records that the cluster has in memory."""
         cluster = self._files.cluster
-        with closing(Fingerprinter()) as spare:
+        with closing(Fingerprinter()) as fallback:
             internals = cluster.internals
-            fingerprinter = spare if internals.is_closed else internals.recorder.fingerprinter
+            fingerprinter = fallback if internals.is_closed else internals.recorder.fingerprinter
             status = judged(status, cluster, fingerprinter, self._files.loaded)
         shown = {(node.node, node.attempt, node.state) for node in status.nodes}
         records = cluster.internals.recorder.latest().values()

@@ -34,7 +34,7 @@ def restore(folder: RunFolder, key: bytes, digests: Iterable[str]) -> None:
     for digest in digests:
         with suppress(OSError, ValueError, msgspec.DecodeError):
             data = _crypted((folder.path / _name_of(key, digest)).read_bytes(), key, digest)
-            requirements.remember(msgspec.json.decode(data, type=requirements.Packed))
+            requirements.remember(msgspec.json.decode(data, type=requirements.PackedEnvironment))
 
 
 def _name_of(key: bytes, digest: str) -> str:

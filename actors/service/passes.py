@@ -40,7 +40,7 @@ from cluster_reconciler.executors.kinds.slurm import WITHOUT_PASSES
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.node import trust
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.slurm.chain import FAILURES_FILE, Chain, Trigger
+from cluster_reconciler.executors.providers.slurm.chain import FAILURES_FILE, Chain, PassTrigger
 from cluster_reconciler.executors.providers.slurm.clients import FIRST_CONF, PASS_JOB
 from cluster_reconciler.executors.providers.slurm.request import (
     SlurmOptions,
@@ -109,7 +109,9 @@ class Inheritance(Struct, frozen=True):
         return msgspec.convert(json.loads(zlib.decompress(data)), cls)
 
 
-def trigger_of(status: RunStatus, *, is_stuck: bool = False, poll_s: float = 0) -> Trigger | None:
+def trigger_of(
+    status: RunStatus, *, is_stuck: bool = False, poll_s: float = 0
+) -> PassTrigger | None:
     """Return what should start the next pass, or None if this pass still has work."""
     if status.finished and status.ends_with_jobs:
         return None
@@ -121,7 +123,7 @@ def trigger_of(status: RunStatus, *, is_stuck: bool = False, poll_s: float = 0) 
         if own is None:
             if not is_stuck or _moves_files(node):
                 return None
-            own = Trigger(seconds=AGAIN_S)
+            own = PassTrigger(seconds=AGAIN_S)
         starts += own.starts
         if own.seconds is not None:
             times.append(own.seconds)
@@ -134,11 +136,13 @@ def trigger_of(status: RunStatus, *, is_stuck: bool = False, poll_s: float = 0) 
         if not (is_held or is_stuck):
             return None
         times.append(IDLE_S if is_held else AGAIN_S)
-    trigger = Trigger((*ends[:AWAITED_MAX],), (*starts[:AWAITED_MAX],), min(times, default=None))
+    trigger = PassTrigger(
+        (*ends[:AWAITED_MAX],), (*starts[:AWAITED_MAX],), min(times, default=None)
+    )
     return _delayed(trigger, nodes, poll_s) if poll_s else trigger
 
 
-def _trigger_of_node(node: NodeView, status: RunStatus, poll_s: float) -> Trigger | None:
+def _trigger_of_node(node: NodeView, status: RunStatus, poll_s: float) -> PassTrigger | None:
     """Return when the node needs a pass apart from its job's end, or None if it needs this one."""
     delay = (node.until - status.at).total_seconds() if node.until else 0.0
     is_queued = node.wait_kind in {WaitKind.QUEUE, WaitKind.NEVER_STARTS}
@@ -147,27 +151,27 @@ def _trigger_of_node(node: NodeView, status: RunStatus, poll_s: float) -> Trigge
     is_at_rest = node.state in {node.result, "stopped", "queued"} and not node.machine
     runs_alone = node.machine and (node.starts_alone or node.state == "running")
     if is_at_rest or runs_alone:
-        return Trigger()
+        return PassTrigger()
     if node.state == "setup" and node.wait_kind != WaitKind.POLL:  # It is connected.
-        return Trigger(seconds=SETUP_S)
+        return PassTrigger(seconds=SETUP_S)
     if node.machine and (is_queued or is_unlisted) and node.state != "unreachable":
         # Only a listing shows that it never starts.
-        return Trigger(starts=(job_of(node.machine),), seconds=poll_s if is_unlisted else None)
+        return PassTrigger(starts=(job_of(node.machine),), seconds=poll_s if is_unlisted else None)
     if node.wait_kind == WaitKind.RESTART and delay > SOON_S:
-        return Trigger(seconds=delay)
+        return PassTrigger(seconds=delay)
     if is_queued or node.needs_user:
-        return Trigger(seconds=AGAIN_S)
-    return Trigger() if node.wait_kind in _FOR_OTHERS else None
+        return PassTrigger(seconds=AGAIN_S)
+    return PassTrigger() if node.wait_kind in _FOR_OTHERS else None
 
 
-def _delayed(trigger: Trigger, nodes: Sequence[NodeView], poll_s: float) -> Trigger:
+def _delayed(trigger: PassTrigger, nodes: Sequence[NodeView], poll_s: float) -> PassTrigger:
     """Return `trigger`, held back for `poll_s` seconds unless a job needs the pass to start."""
     if trigger.starts or any(node.state == "setup" for node in nodes):
         return trigger
     # A job that no listing has shown may never start, and then never ends either.
     is_unlisted = any(node.starts_alone and node.wait_kind == WaitKind.SCHEDULER for node in nodes)
     if is_unlisted or (trigger.seconds is not None and trigger.seconds <= poll_s):
-        return Trigger(seconds=poll_s)
+        return PassTrigger(seconds=poll_s)
     return trigger._replace(earliest=poll_s)
 
 
@@ -201,7 +205,7 @@ class Passes:
         """The folders that the trial job looks for."""
         self._defined: object = None
         self._is_probing = self._is_off = self._is_outdated = self._has_begun_chain = False
-        self._armed: Trigger | None = None
+        self._armed: PassTrigger | None = None
         self._seen: object = None
         self._armed_at = self._due = self._moved_at = self._busy_at = 0.0
         self._poll_s = self._armed_poll_s = 0.0
@@ -269,7 +273,7 @@ class Passes:
         deadline = monotonic() + SOON_S
         while self._job and self._folder.pid() is not None:
             if monotonic() > deadline:
-                self._arm(Trigger(seconds=self._guard_s + GUARD_S), adds_spare=True)
+                self._arm(PassTrigger(seconds=self._guard_s + GUARD_S), adds_backup=True)
                 self._forget_failures()
                 return True
             sleep(LOOK_S)
@@ -400,7 +404,7 @@ class Passes:
                 run.update(pass_interval=self._poll_s)
             is_same = _events(trigger) == _events(self._armed) and not has_new_interval
             if not is_same or (not self._job and now > self._armed_at + self._guard_s / 2):
-                self._arm(trigger, adds_spare=trigger is not None)
+                self._arm(trigger, adds_backup=trigger is not None)
         except (OSError, ProviderError) as error:
             self._warn(f"the reconciler's next pass cannot be queued yet: {error}")
             self._due = now + RETRY_S
@@ -456,11 +460,11 @@ class Passes:
             self.end()
         return not fault
 
-    def _arm(self, trigger: Trigger | None, *, adds_spare: bool = False) -> None:
+    def _arm(self, trigger: PassTrigger | None, *, adds_backup: bool = False) -> None:
         """Have the next pass start on `trigger`, or with None when this reconciler has died."""
-        guard = Trigger((self._job,)) if self._job else Trigger(seconds=self._guard_s)
+        guard = PassTrigger((self._job,)) if self._job else PassTrigger(seconds=self._guard_s)
         try:
-            self._chain.arm(trigger or guard, adds_spare=adds_spare)
+            self._chain.arm(trigger or guard, adds_backup=adds_backup)
         except Throttled:
             if self._job:
                 self._forget_failures()
@@ -492,7 +496,7 @@ def _poll_interval(file: LoadedShape) -> float:
     return max((duration("poll_interval", i or 0).total_seconds() for i in given), default=0.0)
 
 
-def _events(trigger: Trigger | None) -> object:
+def _events(trigger: PassTrigger | None) -> object:
     return trigger and (trigger.dependency, trigger.seconds is None, trigger.earliest)
 
 

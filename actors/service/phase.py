@@ -4,7 +4,7 @@ import threading
 from enum import Enum, auto
 
 
-class Phase(Enum):
+class ServicePhase(Enum):
     """Whether a run is still running, or how far its shutdown has got.
 
     A shutdown goes from RUNNING to ENDING (changes are refused) to SEALED (job results are saved).
@@ -23,7 +23,10 @@ class Phase(Enum):
     """The reconciler exits, and leaves the nodes running for the next reconciler."""
 
 
-_NEXT = {Phase.RUNNING: {Phase.ENDING, Phase.SEALED, Phase.LEAVING}, Phase.ENDING: {Phase.SEALED}}
+_NEXT = {
+    ServicePhase.RUNNING: {ServicePhase.ENDING, ServicePhase.SEALED, ServicePhase.LEAVING},
+    ServicePhase.ENDING: {ServicePhase.SEALED},
+}
 
 
 class RunPhase:
@@ -32,15 +35,15 @@ class RunPhase:
     """
 
     def __init__(self) -> None:
-        self.now = Phase.RUNNING
+        self.now = ServicePhase.RUNNING
         self._lock = threading.Lock()
 
     @property
     def is_ending(self) -> bool:
         """Return whether the run's nodes are to be removed."""
-        return self.now in {Phase.ENDING, Phase.SEALED}
+        return self.now in {ServicePhase.ENDING, ServicePhase.SEALED}
 
-    def advance(self, phase: Phase) -> bool:
+    def advance(self, phase: ServicePhase) -> bool:
         """Move the run on to `phase`, for example from RUNNING to ENDING.
 
         Return False if the run is already in that phase or can no longer reach it.

@@ -104,7 +104,7 @@ class RunListener:
         """
 
 
-class Reporter:
+class RunReporter:
     """Builds the final report of `up`, and passes errors and node states to a listener as they
     arrive.  Not thread-safe.
     """

@@ -26,7 +26,7 @@ from cluster_reconciler.actors.service.control_handler import ControlHandler
 from cluster_reconciler.actors.service.costs.quotes import machines_last, quote_start
 from cluster_reconciler.actors.service.given_up import Search
 from cluster_reconciler.actors.service.notify.notifier import Notifier
-from cluster_reconciler.actors.service.phase import Phase, RunPhase
+from cluster_reconciler.actors.service.phase import RunPhase, ServicePhase
 from cluster_reconciler.actors.service.run_results import (
     RunResults,
     at_the_end,
@@ -182,14 +182,14 @@ class RunService:
 
         A reconciler that the `down` command launched just to clean up begins at that point.
         """
-        return self.phase.now is Phase.SEALED
+        return self.phase.now is ServicePhase.SEALED
 
     def start_draining(self, start_cluster: Start) -> DesiredShape:
         """Start a cluster that only removes the machines of the run that this service holds."""
         run = self.stored
         run.find_moved_project(self.report)
         file = run.to_finish()
-        self.phase.advance(Phase.SEALED)
+        self.phase.advance(ServicePhase.SEALED)
         self._keep_results(recovered(run.folder))
         run.replace_lost_store()
         self.report("a new reconciler carries out `down`")
@@ -407,7 +407,7 @@ class RunService:
         if self._is_sealed or not (needs_report or desired.is_spent):
             return
         with desired.lock:
-            if not self.phase.advance(Phase.SEALED):
+            if not self.phase.advance(ServicePhase.SEALED):
                 return
             before = cluster.internals.keep_last_jobs(partial(cluster.status, details=False))
             seen = before.status or cluster.status(details=False)

@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import TypeVar
 
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.runtime.assembly import Settings
+from cluster_reconciler.actors.runtime.assembly import ClusterSettings
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.runtime.errors import RunLocked
-from cluster_reconciler.actors.runtime.launch import Launch, checked_launch
+from cluster_reconciler.actors.runtime.launch import PreparedStart, checked_launch
 from cluster_reconciler.actors.service.id_conflicts import guarded
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.file import RunStore
@@ -58,11 +58,11 @@ def start_for_up(
     store: RunStore | None,
 ) -> RunningCluster:
     """Start the cluster of a reconciler that is a process of its own."""
-    settings = Settings(retry, trace, drain_timeout, frozenset(standby))
+    settings = ClusterSettings(retry, trace, drain_timeout, frozenset(standby))
     return begin_guarded(checked_launch(RunningCluster, shape, providers, swarm, settings), store)
 
 
-def begin_guarded(launch: Launch, store: RunStore | None) -> RunningCluster:
+def begin_guarded(launch: PreparedStart, store: RunStore | None) -> RunningCluster:
     """Start the cluster of a run whose service has prepared the store, and writes the logs."""
     if advice := open_state_advice():
         logger.warning("{}", advice)

@@ -22,7 +22,7 @@ time grows with the sweep, so that rewriting the file takes under a hundredth of
 """
 
 
-class _Stored(Struct):
+class _StoredStatus(Struct):
     """Remembers what the files say, as far as it takes to find the next changes."""
 
     base: datetime
@@ -40,7 +40,7 @@ class StatusFile:
 
     def __init__(self, folder: RunFolder) -> None:
         self._folder = folder
-        self._stored: _Stored | None = None
+        self._stored: _StoredStatus | None = None
 
     def add_changes(
         self, moment: Moment, status_with: Callable[[Unlisted], RunStatus]
@@ -71,7 +71,9 @@ class StatusFile:
         line = replace(RunStatus(**fields), nodes=changed, leaving=None)
         status_changes.append(self._folder.path, stored.base, line)
         listed, room = {node.node: node for node in status.nodes}, stored.room - len(changed) - 1
-        self._stored = _Stored(stored.base, stored.outline, moment, listed, room, stored.until)
+        self._stored = _StoredStatus(
+            stored.base, stored.outline, moment, listed, room, stored.until
+        )
         return status
 
     def write(self, status: RunStatus, moment: Moment | None) -> None:
@@ -86,7 +88,7 @@ class StatusFile:
         if moment is not None:
             room = CHANGES_PER_NODE * len(status.nodes)
             until = moment.now + max(LAG_MIN, LAG_PER_NODE * len(status.nodes))
-            self._stored = _Stored(status.at, _outline(status), moment, {}, room, until)
+            self._stored = _StoredStatus(status.at, _outline(status), moment, {}, room, until)
 
 
 def _outline(status: RunStatus) -> object:

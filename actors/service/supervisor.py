@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control.api.costs import billing_text, unattended
 from cluster_reconciler.actors.control.api.jobs import NOTHING_TO_RUN, warm_machines
 from cluster_reconciler.actors.control.api.reports import Quote, RunStatus
-from cluster_reconciler.actors.control.client.repeated_failures import Failures
+from cluster_reconciler.actors.control.client.repeated_failures import RepeatedFailures
 from cluster_reconciler.actors.control.client.waiting import once_timeout
 from cluster_reconciler.actors.control.errors import BudgetUsedUp, ControlError
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
@@ -32,8 +32,8 @@ from cluster_reconciler.actors.runtime.subscriptions import is_about_output
 from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
 from cluster_reconciler.actors.service.changes.file_watcher import FileWatcher
 from cluster_reconciler.actors.service.chosen_provider import load_for_run
-from cluster_reconciler.actors.service.phase import Phase
-from cluster_reconciler.actors.service.report import Reporter, RunListener, UpReport
+from cluster_reconciler.actors.service.phase import ServicePhase
+from cluster_reconciler.actors.service.report import RunListener, RunReporter, UpReport
 from cluster_reconciler.actors.service.run_results import has_jobs, has_nothing_to_run
 from cluster_reconciler.actors.service.run_service import RunService, RunSettings, Start
 from cluster_reconciler.actors.service.start_cluster import (
@@ -129,7 +129,7 @@ class Supervisor:
 
     def __init__(self, settings: RunSettings, listener: RunListener) -> None:
         self._settings, self._listener = settings, listener
-        self.reporter = Reporter(settings.file, listener)
+        self.reporter = RunReporter(settings.file, listener)
         self.results: RunStatus | None = None
         """The final status, set by `run`.  None if the run has no jobs, outputs or costs."""
         self.service = RunService(settings, listener.warn, self._down)
@@ -290,7 +290,7 @@ class Supervisor:
         `interrupt()`.
         """
         desired = self.service.desired
-        if desired is not None and self._phase.now is Phase.RUNNING:
+        if desired is not None and self._phase.now is ServicePhase.RUNNING:
             self._leaves_jobs = desired.finishes_jobs and has_jobs(desired.file.shape)
 
     def left(self) -> tuple[errors.LeftLease, ...] | None:
@@ -459,7 +459,7 @@ class Supervisor:
         """
         cluster = self._cluster
         provisioning = self._desired.provisioning
-        failures = Failures()
+        failures = RepeatedFailures()
         for event in events:
             if not self.service.outcome.is_noise(event):
                 self._listener.event(event)
@@ -530,7 +530,7 @@ class Supervisor:
             if status.nodes:
                 # These nodes are from an intermediate shape.  Another wait will follow.
                 return None
-            self._phase.advance(Phase.ENDING)
+            self._phase.advance(ServicePhase.ENDING)
         self.reporter.observe(status)
         self._listener.inform(f"{NOTHING_TO_RUN}, so the run ends")
         return RunEnd.COMPLETED
@@ -543,7 +543,7 @@ class Supervisor:
                 return None
             is_warm = desired.stays_warm and warm_machines(self.service.status(desired))
             if desired.ends_with_jobs and not is_warm:
-                self._phase.advance(Phase.ENDING)
+                self._phase.advance(ServicePhase.ENDING)
                 return RunEnd.COMPLETED
         self._limit.lift()
         if is_news:
@@ -584,7 +584,7 @@ class Supervisor:
         desired = self._desired
         desired.provisioning.look(desired.cluster, self.service.warn)
         if (refusal := desired.provisioning.refusal) is not None:
-            self._phase.advance(Phase.ENDING)
+            self._phase.advance(ServicePhase.ENDING)
             self.reporter.failed(refusal)
             self._cluster.internals.recorder.is_refused = True
             return RunEnd.REFUSED
@@ -601,7 +601,7 @@ class Supervisor:
         if self._watcher is not None:
             self._watcher.ended.set()
         may_leave = self._may_leave and not service.is_ending
-        self._phase.advance(Phase.LEAVING if may_leave else Phase.ENDING)
+        self._phase.advance(ServicePhase.LEAVING if may_leave else ServicePhase.ENDING)
         if not self.drains:
             service.leave(reporter.signal or reporter.report.error)
         elif not self._drain():

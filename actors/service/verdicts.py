@@ -16,7 +16,7 @@ from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
 from cluster_reconciler.actors.control.api.short_status import AlikeTasks, ShortStatus, unlisted_in
 from cluster_reconciler.actors.control.api.stale_jobs import with_verdict
 from cluster_reconciler.actors.control.run_dir.moved_outputs import current_outputs_folder
-from cluster_reconciler.actors.records.contents import Checker, is_untouched
+from cluster_reconciler.actors.records.contents import ContentChecker, is_untouched
 from cluster_reconciler.actors.records.judge import FreshnessJudge, notices_of, sources_by_group
 from cluster_reconciler.actors.records.reader import condition_in, read
 from cluster_reconciler.actors.shapes.former_settings import specs_elsewhere
@@ -67,7 +67,7 @@ def judged(
     before = cluster.internals.before_drain
     shape = before.desired.shape if before else cluster.internals.shape
     listed = cache(origins.names_in)
-    checker = Checker()
+    checker = ContentChecker()
     records = cache(lambda: read(recorder.homes()))
 
     def present_condition(record: JobRecord) -> Condition:

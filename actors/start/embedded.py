@@ -29,13 +29,13 @@ from cluster_reconciler.actors.resume.progress import ProgramShape
 from cluster_reconciler.actors.runtime.arguments import FileOptions, checked_store
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.runtime.errors import RunLocked, StartFailed
-from cluster_reconciler.actors.runtime.launch import Launch
+from cluster_reconciler.actors.runtime.launch import PreparedStart
 from cluster_reconciler.actors.runtime.log_writer import LogWriter
 from cluster_reconciler.actors.runtime.shape_edits import DEFAULT_RUN, in_run
-from cluster_reconciler.actors.runtime.takeover.resume import finishes_jobs, unattended_of
+from cluster_reconciler.actors.runtime.takeover.from_store import finishes_jobs, unattended_of
 from cluster_reconciler.actors.service.chosen_provider import remembered_provider
 from cluster_reconciler.actors.service.id_conflicts import OWN_ID, guarded
-from cluster_reconciler.actors.service.own_files import OwnFiles, PrivateFiles, output_event
+from cluster_reconciler.actors.service.own_files import OwnRunFiles, PrivateFiles, output_event
 from cluster_reconciler.actors.service.run_identity import folder_of
 from cluster_reconciler.actors.service.start_cluster import begin_guarded, start_cluster, store_of
 from cluster_reconciler.actors.service.stored_run import StoredRun
@@ -63,7 +63,7 @@ Started = TypeVar("Started")
 class _OfFile:
     """What `from_file` passes as `serve`, since it starts through the class's own `start`."""
 
-    begin: Callable[[Launch, RunStore | None, Mode], OwnFiles]
+    begin: Callable[[PreparedStart, RunStore | None, Mode], OwnRunFiles]
 
 
 def from_file(
@@ -107,9 +107,9 @@ def _served_file(
     from cluster_reconciler.actors.start.reconciler import open_run  # noqa: PLC0415 - slow
 
     def start_in(file: LoadedShape, folder: RunFolder | None) -> RunningCluster:
-        def begin(launch: Launch, store: RunStore | None, _: Mode) -> OwnFiles:
+        def begin(launch: PreparedStart, store: RunStore | None, _: Mode) -> OwnRunFiles:
             cluster = begin_guarded(launch, store)
-            files = OwnFiles(cluster, file, RunFolder(service.stored.folder.path))
+            files = OwnRunFiles(cluster, file, RunFolder(service.stored.folder.path))
             files.mode = service.settings.mode
             return files
 
@@ -135,7 +135,7 @@ def _unserved_file(
     # Without a store nobody could take the nodes over.
     alone = loaded if has_store else replace(loaded, unattended=None, finishes_jobs=False)
 
-    def begin(launch: Launch, store: RunStore | None, mode: Mode) -> OwnFiles:
+    def begin(launch: PreparedStart, store: RunStore | None, mode: Mode) -> OwnRunFiles:
         return _Program(launch, loaded, store, mode).unserved()
 
     start = partial(start, serve=_OfFile(begin))
@@ -156,8 +156,8 @@ def _request(way: Way, mode: Mode, loaded: LoadedShape, program: str = "") -> St
 
 
 def started(
-    launch: Launch, store: RunStore | Path | None, serve: object, resume: object
-) -> OwnFiles:
+    launch: PreparedStart, store: RunStore | Path | None, serve: object, resume: object
+) -> OwnRunFiles:
     """Start a cluster, and implement `store`, `serve` and `resume` of `Cluster.start`.
 
     If `serve` is True, commands such as `status` can reach the cluster by its run id.  If it is a
@@ -227,7 +227,7 @@ class _Program:
     """Gives a program's cluster its folder and its earlier results, and starts it."""
 
     def __init__(
-        self, launch: Launch, loaded: LoadedShape, store: RunStore | None, mode: Mode
+        self, launch: PreparedStart, loaded: LoadedShape, store: RunStore | None, mode: Mode
     ) -> None:
         self._launch = launch
         self._providers = launch.providers
@@ -241,19 +241,19 @@ class _Program:
         self._unattended = max(times, default=timedelta(0))
         self._finishes = any(map(finishes_jobs, launch.providers))
 
-    def unserved(self) -> OwnFiles:
+    def unserved(self) -> OwnRunFiles:
         """Start the cluster with a folder that no subcommand sees."""
         path = self._store.path if self._store else None
         private = PrivateFiles(path)
 
-        def start() -> OwnFiles:
+        def start() -> OwnRunFiles:
             private.create()
             shape = self._prepared(private.folder, private.renew)
             return self._start(private.folder, shape, private)
 
         return guarded(start, self._loaded.shape.run_id, self._providers, path)
 
-    def served(self, name: str, service: "RunService") -> OwnFiles:
+    def served(self, name: str, service: "RunService") -> OwnRunFiles:
         """Start the cluster as a run that the subcommands can reach."""
         run_id = self._loaded.shape.run_id
         path = self._store.path if self._store else None
@@ -307,9 +307,9 @@ class _Program:
 
     def _start(
         self, folder: RunFolder, shape: ClusterShape, private: PrivateFiles | None = None
-    ) -> OwnFiles:
+    ) -> OwnRunFiles:
         cluster = self._cluster(folder, shape)
-        files = OwnFiles(cluster, self._loaded, folder, private)
+        files = OwnRunFiles(cluster, self._loaded, folder, private)
         files.mode = self._mode
         if private:
             LogWriter(cluster, folder.path)

@@ -8,7 +8,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.wording import ARGUMENTS
-from cluster_reconciler.actors.control.run_dir.folder import Origin, RunFolder
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder, RunOwner
 from cluster_reconciler.actors.control.run_dir.projects import full_name, inode_of
 from cluster_reconciler.actors.resume.advice import plain_start_warnings
 from cluster_reconciler.actors.resume.mending import follow_move, mend_store
@@ -17,7 +17,7 @@ from cluster_reconciler.actors.resume.refusals import checked_history
 from cluster_reconciler.actors.resume.state_file import stored_in
 from cluster_reconciler.actors.resume.stored_jobs import with_earlier_work
 from cluster_reconciler.actors.runtime.errors import RunLocked, StartFailed
-from cluster_reconciler.actors.runtime.takeover.resume import refuse_other_run
+from cluster_reconciler.actors.runtime.takeover.from_store import refuse_other_run
 from cluster_reconciler.actors.service.changes.desired_shape import (
     counts_of,
     successor,
@@ -151,7 +151,7 @@ class Preparation:
 
 
 def _follow_move(last: LastRun) -> None:
-    origin = Origin(owner=last.file_of_program, inode=last.notes.inode)
+    origin = RunOwner(owner=last.file_of_program, inode=last.notes.inode)
     follow_move(last.folder, origin, settled(last.loaded), inform)
 
 

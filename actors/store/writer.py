@@ -13,7 +13,7 @@ from time import monotonic
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.store.file import RunStore, Stored
-from cluster_reconciler.actors.store.run_record import StoredStateTracker
+from cluster_reconciler.actors.store.tracker import StoredStateTracker
 from cluster_reconciler.executors.operations.checked_provider import CallFailed
 from cluster_reconciler.messages import (
     BootstrapConvergenceObserved,

@@ -54,7 +54,7 @@ to GATHER_S seconds between reads, which is cheaper than waking for each heartbe
 """
 
 
-class Refusal(Struct, frozen=True):
+class HelloRefusal(Struct, frozen=True):
     """The reason for refusing a client's opening `Hello` message."""
 
     kind: str
@@ -70,7 +70,7 @@ class FrameHandler(Protocol):
     Its methods run in the listener's thread, and must not block.
     """
 
-    def hello(self, connection: ConnectionId, hello: Hello) -> Welcome | Refusal:
+    def hello(self, connection: ConnectionId, hello: Hello) -> Welcome | HelloRefusal:
         """Accept or refuse a new connection's hello message."""
 
     def heartbeats(self, connections: list[ConnectionId]) -> None:
@@ -334,7 +334,7 @@ class ConnectionLoop:
             if not isinstance(message, Hello):
                 raise FrameError("order", f"expected a hello, found a {type(message).__name__}")
             answer = handler.hello(identifier, message)
-            if isinstance(answer, Refusal):
+            if isinstance(answer, HelloRefusal):
                 self._refusal(connection, answer.kind, answer.reason)
                 self._answer_and_close(connection, answer.reason)
                 return

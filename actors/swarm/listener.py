@@ -14,15 +14,15 @@ from ipaddress import ip_address
 from typing import Protocol
 
 from cluster_reconciler.actors.swarm.address import SwarmListenError, open_listening
-from cluster_reconciler.actors.swarm.connections import ConnectionLoop, Refusal
+from cluster_reconciler.actors.swarm.connections import ConnectionLoop, HelloRefusal
 from cluster_reconciler.actors.swarm.frames import Hello, Welcome
 from cluster_reconciler.actors.swarm.members import (
     ConnectionId,
     Joined,
     Lost,
-    Members,
     NotAdmitted,
     Suspected,
+    SwarmMembers,
 )
 from cluster_reconciler.actors.system.clock import Clock, SystemClock
 from cluster_reconciler.actors.system.log import traceback_text
@@ -162,10 +162,10 @@ class SwarmListener:
             listen, allow_remote=allow_remote, advertise=advertise
         )
         local = ip_address(listening.getsockname()[0]).is_loopback
-        self._members = Members(grace, reconnect_grace, local=local)
+        self._members = SwarmMembers(grace, reconnect_grace, local=local)
         self._loop = ConnectionLoop(
             listening,
-            _Gate(self),
+            _JoinGate(self),
             self._clock,
             round_at_least_every=self._judge_every,
             stall_after=grace / 2,
@@ -257,13 +257,13 @@ class SwarmListener:
             )
 
 
-class _Gate:
+class _JoinGate:
     """Authenticates connecting nodes, and updates a `SwarmListener` from their messages."""
 
     def __init__(self, listener: SwarmListener) -> None:
         self._listener = listener
 
-    def hello(self, connection: ConnectionId, hello: Hello) -> Welcome | Refusal:
+    def hello(self, connection: ConnectionId, hello: Hello) -> Welcome | HelloRefusal:
         listener = self._listener
         identity = AttemptIdentity(
             RunId(hello.run_id), LogicalNodeId(hello.node), NodeAttemptId(hello.attempt)
@@ -274,7 +274,7 @@ class _Gate:
                 known = listener._members.expects(identity)
             # A peer may invent any number of names, so only known ones have their own log line.
             kind = f"token: {identity}" if known else "token"
-            return Refusal(kind, f"wrong token for {one_line(str(identity), 200)}")
+            return HelloRefusal(kind, f"wrong token for {one_line(str(identity), 200)}")
         with listener._lock:
             answer = listener._members.admit(
                 identity,
@@ -286,7 +286,7 @@ class _Gate:
             if not isinstance(answer, NotAdmitted) and answer.joined is not None:
                 listener._events.append(answer.joined)
         if isinstance(answer, NotAdmitted):
-            return Refusal(f"not admitted: {identity}", one_line(answer.reason))
+            return HelloRefusal(f"not admitted: {identity}", one_line(answer.reason))
         if answer.replaced is not None:
             listener._loop.drop(answer.replaced, None)
         return Welcome(listener.heartbeat.total_seconds())

@@ -101,14 +101,14 @@ class _Member(Struct):
         return self.suspected_at is not None
 
 
-class _Ended(Struct, frozen=True):
+class _EndedMember(Struct, frozen=True):
     session_id: BootstrapSessionId
     """The id of the node's latest ended session.  Connections with this or a lower id are refused.
     """
     reason: str
 
 
-class Members:
+class SwarmMembers:
     """Tracks which nodes have joined the cluster, and detects those that miss their heartbeats.
 
     It is not thread-safe.  The `now` arguments of successive calls must never decrease.
@@ -135,7 +135,7 @@ class Members:
         self._expected: set[AttemptIdentity] = set()
         """The attempts that are allowed to join: they were given a token and have not ended."""
         self._members: dict[AttemptIdentity, _Member] = {}
-        self._ended: dict[AttemptIdentity, _Ended] = {}
+        self._ended: dict[AttemptIdentity, _EndedMember] = {}
         self._of_connection: dict[ConnectionId, AttemptIdentity] = {}
         """The attempt of each open connection."""
         self._retired: dict[tuple[RunId, LogicalNodeId], NodeAttemptId] = {}
@@ -369,7 +369,7 @@ class Members:
         member = self._members.pop(identity)
         if member.connection is not None:
             del self._of_connection[member.connection]
-        self._ended[identity] = _Ended(member.session_id, reason)
+        self._ended[identity] = _EndedMember(member.session_id, reason)
         return Lost(identity, reason, member.connection)
 
     def _is_retired(self, identity: AttemptIdentity) -> bool:

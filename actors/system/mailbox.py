@@ -6,7 +6,7 @@ from typing import NamedTuple, final
 
 from msgspec import Struct
 
-from cluster_reconciler.actors.system.orders import Order, order_in, unwrapped
+from cluster_reconciler.actors.system.orders import OrderName, order_in, unwrapped
 from cluster_reconciler.messages import (
     AttemptIdentity,
     ExecutorResult,
@@ -70,7 +70,7 @@ class Delivery(Struct, frozen=True):
 
     def record(self) -> MailboxRecord:
         """Return the message's metadata without its content, so that it is safe to log."""
-        order = order_in(self.message) or Order("")
+        order = order_in(self.message) or OrderName("")
         return MailboxRecord(
             self.sequence,
             self.at,

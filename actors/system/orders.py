@@ -33,7 +33,7 @@ this package, so they are known by name.
 """
 
 
-class Order(NamedTuple):
+class OrderName(NamedTuple):
     """Names an order as its sender knows it: the method that gave it, and what that call named."""
 
     method: str
@@ -41,12 +41,12 @@ class Order(NamedTuple):
     """The nodes, groups or hosts.  An order without any concerns the whole cluster."""
 
 
-current_order: ContextVar[Order | None] = ContextVar("current_order", default=None)
+current_order: ContextVar[OrderName | None] = ContextVar("current_order", default=None)
 """The order that the caller is giving through another method, as `scale` does."""
 
 
 @contextmanager
-def giving(order: Order) -> Iterator[None]:
+def giving(order: OrderName) -> Iterator[None]:
     """Let the orders that this thread sends within the block appear as `order`."""
     token = current_order.set(order)
     try:
@@ -61,17 +61,17 @@ def unwrapped(message: object) -> object:
     return getattr(message, "message", message) if is_request else message
 
 
-def order_in(message: object) -> Order | None:
+def order_in(message: object) -> OrderName | None:
     """Return the order that a message carries, or None if it is no order or is malformed."""
     request = unwrapped(message)
     match request:
         case OrderNodes(str() as verb, tuple() | list() as names):
-            order = Order(_METHOD_OF_VERB.get(verb, verb), tuple(map(str, names)))
+            order = OrderName(_METHOD_OF_VERB.get(verb, verb), tuple(map(str, names)))
         case NodeObserved(node, observation=OutputsAbandoned()):
-            order = Order("abandon_outputs", (node,))
+            order = OrderName("abandon_outputs", (node,))
         case _ if method := _METHOD_OF_TYPE.get(type(request).__name__):
             group = getattr(request, "group", None)
-            order = Order(method, (group,) if isinstance(group, str) else ())
+            order = OrderName(method, (group,) if isinstance(group, str) else ())
         case _:
             return None
     return getattr(message, "given_as", None) or order

@@ -37,7 +37,7 @@ class Timers(Protocol):
         """Cancel the timer of this key, if there is one."""
 
 
-class _Entry(Struct, frozen=True):
+class _TimerEntry(Struct, frozen=True):
     at: datetime
     order: int
     """The timer's creation number, which orders timers that are due at the same time."""
@@ -57,14 +57,14 @@ class ManualTimers:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self.current: dict[str, _Entry] = {}
+        self.current: dict[str, _TimerEntry] = {}
         self.next_order = 0
 
     def schedule(self, key: str, at: datetime, callback: Callable[[], None]) -> None:
         """Set a timer for `at`, replacing any timer with the same key."""
         if at.tzinfo is None:
             raise ValueError(f"timer {key!r} needs an aware time, found the naive {at}")
-        self.current[key] = _Entry(at, self.next_order, key, callback)
+        self.current[key] = _TimerEntry(at, self.next_order, key, callback)
         self.next_order += 1
 
     def cancel(self, key: str) -> None:
@@ -75,7 +75,7 @@ class ManualTimers:
         """Return when the next timer is due, or None if no timer is set."""
         return min([entry.at for entry in self.current.values()], default=None)
 
-    def take_due(self, now: datetime, before_order: int) -> _Entry | None:
+    def take_due(self, now: datetime, before_order: int) -> _TimerEntry | None:
         """Remove and return the earliest timer that is due at `now`, or None if there is none.
 
         Timers are numbered in the order in which they are set.  Those numbered `before_order` or
@@ -97,7 +97,7 @@ class ManualTimers:
         return fired
 
 
-def _call(entry: _Entry) -> None:
+def _call(entry: _TimerEntry) -> None:
     try:
         entry.callback()
     except Exception as error:  # noqa: BLE001  the other timers must go on
@@ -163,7 +163,7 @@ class ThreadTimers:
             except BaseException as error:  # noqa: BLE001  such as SystemExit
                 logger.critical("timer {!r} failed\n{}", entry.key, traceback_text(error))
 
-    def _next_due(self) -> _Entry | None:
+    def _next_due(self) -> _TimerEntry | None:
         """Wait for the next due timer, or return None once closed.  The caller holds the lock."""
         longest = FIRST_WAIT
         while not self._closed:

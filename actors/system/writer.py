@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from cluster_reconciler.actors.system.text import counted
-from cluster_reconciler.executors.backlog import Backlog
+from cluster_reconciler.executors.backlog import BackgroundQueue
 
 LINES_MAX = 10_000
 """The most lines that are buffered while the output is blocked."""
@@ -44,7 +44,7 @@ class Writer:
         self._has_ended = False
         self._is_over = False
         """Whether writing has stopped, after the last line or an error."""
-        self._lines: Backlog[str | int | None] = Backlog(
+        self._lines: BackgroundQueue[str | int | None] = BackgroundQueue(
             "writer", self._handle, LINES_MAX, missing=int, tick_s=0.25
         )
         self._lines.start()

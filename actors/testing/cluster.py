@@ -51,7 +51,7 @@ from cluster_reconciler.actors.runtime.orders import (
 )
 from cluster_reconciler.actors.runtime.receiver import Receiver
 from cluster_reconciler.actors.runtime.shape_edits import as_sent
-from cluster_reconciler.actors.runtime.subscriptions import Reader, Subscriptions
+from cluster_reconciler.actors.runtime.subscriptions import Subscriptions, UnreadEvents
 from cluster_reconciler.actors.system.actor import ActorSystem
 from cluster_reconciler.actors.system.clock import END_OF_TIME, ManualClock
 from cluster_reconciler.actors.testing.events import Events, SteppedDelivery
@@ -172,7 +172,7 @@ class _World:
         self.subscriptions.publish(event)
         self.delivery.put(event)
 
-    def pass_done(self, _generation: int, _converged: bool) -> None:
+    def cycle_done(self, _generation: int, _converged: bool) -> None:
         self.passes += 1
 
     def submit(self, effect: PlannedEffect) -> ExecutorResult | None:
@@ -400,7 +400,7 @@ class SteppingCluster(Orders):
         self.tell(NodeObserved(LogicalNodeId(node_id), NodeAttemptId(attempt), observation))
 
     def trigger(self) -> None:
-        """Queue a message that asks the driver for a reconcile pass."""
+        """Queue a message that asks the driver for a planning cycle."""
         self.tell(Trigger())
 
     def end_command(self, node_id: str, code: int = 0) -> None:
@@ -520,7 +520,7 @@ class SteppingCluster(Orders):
         refuse_if_failed(status)
         return status
 
-    def _follow(self, reader: Reader) -> Iterator[ClusterEvent]:
+    def _follow(self, reader: UnreadEvents) -> Iterator[ClusterEvent]:
         while reader.is_ready() or self._wait(reader.is_ready, None):
             events = reader.get()
             if not events:
@@ -585,7 +585,7 @@ class SteppingCluster(Orders):
 
     @property
     def passes(self) -> int:
-        """Return the number of completed reconcile passes."""
+        """Return the number of completed planning cycles."""
         return self._world.passes
 
     @property
@@ -610,7 +610,7 @@ class SteppingCluster(Orders):
 
     @property
     def queued(self) -> bool:
-        """Return whether a reconcile pass is queued."""
+        """Return whether a planning cycle is queued."""
         return self._driver.queued
 
     @property

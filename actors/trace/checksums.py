@@ -341,7 +341,7 @@ class PlanChecksum(Struct, frozen=True, gc=False, omit_defaults=True):
     """The number of actions of each type."""
     requeue_at: datetime | None = None
     wake_at: datetime | None = None
-    """The time to which the driver set its timer after this pass.  It may be earlier than the
+    """The time to which the driver set its timer after this cycle.  It may be earlier than the
     plan's `requeue_at`, for example because a newly started operation has an earlier deadline.
     """
     observed_generation: int = 0

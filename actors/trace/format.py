@@ -219,7 +219,7 @@ _SUM = re.compile(b"[0-9a-f]{%d}" % _DIGITS)
 _TAIL = len(_KEY) + _DIGITS + len(_END)
 
 
-class Chain:
+class ChecksumChain:
     """Computes the running checksum that links each line of a trace file to all earlier lines.
 
     It must be given every line of the file, in order.

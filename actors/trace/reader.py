@@ -13,7 +13,7 @@ from cluster_reconciler.actors.trace.format import (
     ENDED,
     TRACE_VERSION,
     UNREADABLE,
-    Chain,
+    ChecksumChain,
     TraceAltered,
     TraceError,
     TraceHeader,
@@ -28,7 +28,7 @@ TraceItem = TraceHeader | TraceLine | TraceTorn | TraceAltered
 
 LINE_BYTES_MAX = 256 * 2**20
 """The size limit of a trace line, so that a file without newlines cannot exhaust the memory.  A
-pass over 100 000 nodes needs far less.
+cycle over 100 000 nodes needs far less.
 """
 
 
@@ -88,7 +88,7 @@ def read_lines(path: Path, lines: Iterable[bytes]) -> Iterator[TraceItem]:
 
     `path` is only for error messages.
     """
-    chain, rest = Chain(), iter(lines)
+    chain, rest = ChecksumChain(), iter(lines)
     first = next(rest, b"")
     try:
         header = _read_header(path, first)

@@ -55,7 +55,7 @@ class Submitted(Struct, frozen=True, gc=False):
     raised: str | None
 
 
-class Pass(Struct, frozen=True, gc=False):
+class Cycle(Struct, frozen=True, gc=False):
     """What one round of planning has produced, as input for the trace.
 
     `wake_at` is when the reconciler will plan again.  `held_back` names the nodes that a limit has
@@ -81,7 +81,7 @@ class Handled(Struct, frozen=True, gc=False):
     generation: int
     changed: dict[LogicalNodeId, ManagedNode | None]
     """The new state of each changed node, or None for a node that was removed."""
-    decided: Pass | None = None
+    decided: Cycle | None = None
     raised: str | None = None
 
 
@@ -153,7 +153,7 @@ class TraceRecording:
         if type(message) is RunPass and (plan := driver.planning.latest) is not None:
             waiting = driver.planning.waiting
             number = len(waiting)
-            decided = Pass(plan, wake_at, tuple(waiting) if 0 < number <= NAMED_MAX else number)
+            decided = Cycle(plan, wake_at, tuple(waiting) if 0 < number <= NAMED_MAX else number)
         elif type(message) is Asked:
             is_query = isinstance(message.message, StatusQuery)
             message = StatusQuery() if is_query else _contents(message)

@@ -130,7 +130,7 @@ class Replay:
         self.sequence = 0
         """The sequence number of the latest replayed message."""
         self.messages = self.passes = self.effects = self.defects = 0
-        """The numbers of replayed messages, passes, effects and driver exceptions."""
+        """The numbers of replayed messages, cycles, effects and driver exceptions."""
         self._seen: dict[LogicalNodeId, ManagedNode] = dict(self._driver.state.nodes)
         """The state of each node after the most recently replayed trace line."""
         self.compared = 0
@@ -335,5 +335,5 @@ class _ReplayHost:
         """Append an event that the replayed reconciler has emitted to `self.events`."""
         self.events.append(event)
 
-    def pass_done(self, generation: int, converged: bool) -> None:
+    def cycle_done(self, generation: int, converged: bool) -> None:
         """Ignore the end of a planning round, since nobody waits for it in a replay."""

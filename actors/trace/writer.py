@@ -44,7 +44,7 @@ from cluster_reconciler.actors.trace.format import (
     ENDED,
     FIRST_ATTEMPT,
     UNREADABLE,
-    Chain,
+    ChecksumChain,
     OpaqueMessage,
     SubmitAnswer,
     TracedMessage,
@@ -54,7 +54,7 @@ from cluster_reconciler.actors.trace.format import (
 )
 from cluster_reconciler.actors.trace.recording import Handled, TraceRecording, line_of
 from cluster_reconciler.decider import RetryPolicy
-from cluster_reconciler.executors.backlog import Backlog
+from cluster_reconciler.executors.backlog import BackgroundQueue
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.messages import (
     ClusterShape,
@@ -155,14 +155,14 @@ class TraceWriter:
         """
         self._lock = threading.Lock()
         """The lock held while lines are encoded, but never while they are written."""
-        self._chain = Chain()
+        self._chain = ChecksumChain()
         self._line = bytearray()
         """The buffer in which each trace line is encoded.  It is reused to avoid allocations."""
         _keep_older(path)
         self._file: BinaryIO = open(  # noqa: SIM115  closed by the thread that writes
             path, "wb", buffering=0, opener=partial(os.open, mode=0o600)
         )
-        self._lines: Backlog[bytes | None] = Backlog("trace", self._work, BYTES_MAX)
+        self._lines: BackgroundQueue[bytes | None] = BackgroundQueue("trace", self._work, BYTES_MAX)
         """The queue of encoded lines for the writer thread.  None marks its end."""
         self._has_ended = False
         shown = redact(shape) if redact is not None else shape

@@ -12,7 +12,7 @@ from cluster_reconciler.actors.control.api.reports import Quote
 from cluster_reconciler.actors.control.client.run import Run
 from cluster_reconciler.actors.web.access import Refusal
 from cluster_reconciler.actors.web.logs import Query
-from cluster_reconciler.actors.web.runs import Runs, Watched
+from cluster_reconciler.actors.web.runs import DashboardRuns, Watched
 
 NAMES_MAX = 200
 EVENTS_TAIL, TAIL_MAX = 200, 1000
@@ -84,10 +84,10 @@ def _large(request: web.Request, json: bytes, packed: bytes) -> web.Response:
     return web.Response(body=packed, content_type="application/json", headers=headers)
 
 
-class Api:
+class DashboardApi:
     """The request handlers of the dashboard.  They raise Refusal or ControlError on failure."""
 
-    def __init__(self, runs: Runs) -> None:
+    def __init__(self, runs: DashboardRuns) -> None:
         self._runs = runs
 
     def routes(self) -> list[web.RouteDef]:

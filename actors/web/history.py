@@ -55,7 +55,7 @@ class Timeline(Struct, frozen=True):
     """Whether the beginning of the timeline is missing because old events were discarded."""
 
 
-class History:
+class EventHistory:
     """Reads a run's event journal incrementally.  Only one thread may use it at a time."""
 
     def __init__(self, folder: Path) -> None:

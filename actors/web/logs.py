@@ -40,7 +40,7 @@ class Query(Struct, frozen=True):
     """
 
 
-class Lines(Struct, frozen=True):
+class LogLines(Struct, frozen=True):
     """The newest log lines since a cursor, with the cursor for the next request."""
 
     lines: list[LogLine]
@@ -55,7 +55,7 @@ class Lines(Struct, frozen=True):
     """
 
 
-class _Reader:
+class _LogReader:
     def __init__(self, query: Query, folder: Path, kept: dict[str, Path]) -> None:
         self.query, self._output = query, OutputReader(folder)
         self._output.elsewhere = kept
@@ -65,7 +65,7 @@ class _Reader:
         """
         self._round: deque[str] = deque()
 
-    def read(self, folder: Path, nodes: Sequence[str], *, reset: bool) -> Lines:
+    def read(self, folder: Path, nodes: Sequence[str], *, reset: bool) -> LogLines:
         self._output.folder, deadline = folder, monotonic() + READ_S
         self._round = self._round or deque(nodes)
         kept, count = list[LogLine](), 0
@@ -77,7 +77,7 @@ class _Reader:
                 break
         kept = _fitting(kept, self.query.tail or LINES_MAX)
         unread = sum(node not in self._starts for node in self._round)
-        return Lines(kept, secrets.token_hex(8), count - len(kept), unread, reset)
+        return LogLines(kept, secrets.token_hex(8), count - len(kept), unread, reset)
 
     def _new_lines(self, node: str) -> list[LogLine]:
         # The lines come first, because a start may be added between the two looks.
@@ -109,18 +109,18 @@ def _fitting(lines: list[LogLine], most: int) -> list[LogLine]:
     return latest[::-1]
 
 
-class Logs:
+class DashboardLogs:
     """Reads one run's logs for the dashboard.  Only one thread may use it at a time."""
 
     def __init__(self, kept: Callable[[], dict[str, Path]] = dict) -> None:
         """Start with no logs open.  `kept()` returns the folders of the jobs' archived logs."""
         self._kept = kept
-        self._readers: dict[str, _Reader] = {}
+        self._readers: dict[str, _LogReader] = {}
         """The log readers in use, keyed by the cursor that each last gave to a browser, least
         recently used first.
         """
 
-    def read(self, folder: Path, query: Query, cursor: str, status: RunStatus) -> Lines:
+    def read(self, folder: Path, query: Query, cursor: str, status: RunStatus) -> LogLines:
         """Return the log lines that match `query` and are new since the previous call.
 
         Each result has a cursor to pass to the next call.  A cursor works only once.  With a used
@@ -130,7 +130,9 @@ class Logs:
         members = (node.node for node in status.nodes if not names or node.group in names)
         nodes = [*dict.fromkeys([*members, *sorted(names - groups)])]
         known = self._readers.pop(cursor, None)
-        reader = known if known and known.query == query else _Reader(query, folder, self._kept())
+        reader = (
+            known if known and known.query == query else _LogReader(query, folder, self._kept())
+        )
         lines = reader.read(folder, nodes, reset=reader is not known)
         if query.tail is None:
             self._readers[lines.cursor] = reader

@@ -38,8 +38,8 @@ from cluster_reconciler.actors.control.run_dir.stored import RunFiles, saved_sou
 from cluster_reconciler.actors.control.run_dir.summaries import Summaries
 from cluster_reconciler.actors.web.access import Refusal
 from cluster_reconciler.actors.web.curves import curves_of
-from cluster_reconciler.actors.web.history import History, Timeline
-from cluster_reconciler.actors.web.logs import Lines, Logs, Query
+from cluster_reconciler.actors.web.history import EventHistory, Timeline
+from cluster_reconciler.actors.web.logs import DashboardLogs, LogLines, Query
 from cluster_reconciler.actors.web.thread_pools import Lane, Shared, in_thread
 
 INTERVAL_S, INTERVAL_MAX_S, PAUSE_FACTOR = 0.9, 30.0, 15
@@ -122,7 +122,7 @@ class Seen(Struct, frozen=True):
         return cls(status, *_encoded(status), trouble_of(status))
 
 
-class Listing(Struct, frozen=True, omit_defaults=True):
+class ListedRuns(Struct, frozen=True, omit_defaults=True):
     """The dashboard's list of runs: the active ones first, then those that have ended."""
 
     runs: list[RunInfo]
@@ -167,8 +167,8 @@ class Watched:
         self._end = _End()
         self._cost = INTERVAL_S / 4
         """The seconds that the last status request took, or an estimate before the first."""
-        self._history = History(folder.path)
-        self._logs = Logs(partial(kept_logs, folder))
+        self._history = EventHistory(folder.path)
+        self._logs = DashboardLogs(partial(kept_logs, folder))
         self._for_orders = Lane()
         self._for_files = Lane()
         self._for_logs = Lane()
@@ -286,7 +286,7 @@ class Watched:
             lambda: self._history.events(self._folder.path, names, tail)
         )
 
-    async def logs(self, query: Query, cursor: str) -> Lines:
+    async def logs(self, query: Query, cursor: str) -> LogLines:
         """Return the matching log lines since this cursor."""
         return await self._for_logs.run(
             lambda: self._logs.read(self._folder.path, query, cursor, self._known())
@@ -426,7 +426,7 @@ def _notes_of(report: DownReport) -> tuple[str, ...]:
     )
 
 
-class Runs:
+class DashboardRuns:
     """Tracks all of this user's runs for the dashboard.
 
     If several runs share an id, only one is shown: the one named on the command line, or else the
@@ -439,12 +439,12 @@ class Runs:
         self._recorded = Shared(partial(_recorded, name))
         self._watched: dict[str, tuple[int, Watched]] = {}
 
-    async def listing(self) -> Listing:
+    async def listing(self) -> ListedRuns:
         """Return the list of runs, waiting only briefly for unresponsive reconcilers."""
         await asyncio.gather(self._look(), self._chosen.refresh(TIMEOUT_S))
         entries = await asyncio.gather(*(watched.info() for _, watched in self._watched.values()))
         troubles = {run.id: trouble for run, trouble in entries}
-        return Listing([run for run, _ in entries], self._chosen.value, troubles)
+        return ListedRuns([run for run, _ in entries], self._chosen.value, troubles)
 
     async def find(self, key: str) -> Watched:
         """Return the run whose id is `key`, or raise Refusal.

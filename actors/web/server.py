@@ -19,8 +19,8 @@ from cluster_reconciler.actors.web.access import (
     check_site,
     check_token,
 )
-from cluster_reconciler.actors.web.api import Api, Problem, as_response
-from cluster_reconciler.actors.web.runs import Runs
+from cluster_reconciler.actors.web.api import DashboardApi, Problem, as_response
+from cluster_reconciler.actors.web.runs import DashboardRuns
 
 HOST = "127.0.0.1"
 BODY_MAX = 256 * 1024
@@ -66,7 +66,7 @@ class Dashboard:
     async def serve(self, stop: asyncio.Event) -> None:
         """Answer requests until `stop` is set.  Call this only once."""
         app = web.Application(middlewares=[self._admit], client_max_size=BODY_MAX)
-        app.add_routes(Api(Runs(self._run)).routes())
+        app.add_routes(DashboardApi(DashboardRuns(self._run)).routes())
         app.add_routes(web.get(path, self._asset) for path in self._assets)
         runner = web.AppRunner(
             app,

@@ -3,7 +3,7 @@
                   gather_timeout is over               the machines are gone
     asks -> partial ---------------------> gives them back ---------------------> pauses -> asks
 
-Before each pass the driver stores what `advance` returns, and `rules.py` only reads
+Before each cycle the driver stores what `advance` returns, and `rules.py` only reads
 `Gathering.released`.  See "Lives and jobs" in docs/design.md.
 
 The pause begins at a third of `gather_timeout` and doubles each time, up to a limit.  Jitter

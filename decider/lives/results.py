@@ -1,6 +1,6 @@
 """Decides whether a job or a gang has succeeded.
 
-A pass records `result_to_record`, but only for a node that is wanted, and only after its stop.  A
+A cycle records `result_to_record`, but only for a node that is wanted, and only after its stop.  A
 drain or a kill may come before that, so the status, a drain and a stored run ask `results_of`,
 which also reads the end of the command.
 """

@@ -39,7 +39,7 @@ class CallRaised(LawBroken):
     """Raised if a provider method raises in a conformance check.  `__cause__` is that error."""
 
 
-class Call:
+class TimedCall:
     """Runs one call to a provider on its own thread, with a time limit."""
 
     def __init__(

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from cluster_reconciler.executors.conformance.calls import Call
+from cluster_reconciler.executors.conformance.calls import TimedCall
 from cluster_reconciler.executors.conformance.subject import LawBroken
 from cluster_reconciler.executors.conformance.trial import Lease, Trial
 from cluster_reconciler.messages import AttemptIdentity
@@ -68,7 +68,7 @@ def _ask_closed_objects(trial: Trial) -> None:
     trial.provider = trial.open[0]
 
 
-def _undo(trial: Trial, identity: AttemptIdentity, order: Call) -> None:
+def _undo(trial: Trial, identity: AttemptIdentity, order: TimedCall) -> None:
     """Wait for the `create_lease` call `order` to end, and destroy the machine that it created.
 
     A call that failed or timed out may still have created a machine, so the provider is also asked

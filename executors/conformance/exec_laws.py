@@ -8,7 +8,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TypeVar, cast
 
-from cluster_reconciler.executors.conformance.calls import Call
+from cluster_reconciler.executors.conformance.calls import TimedCall
 from cluster_reconciler.executors.conformance.subject import require
 from cluster_reconciler.executors.conformance.trial import STAY, Lease, Trial, need
 from cluster_reconciler.executors.inside import (
@@ -107,7 +107,7 @@ def _open(trial: Trial, lease: Lease, request: Request) -> Visit:
 
 
 def _within(trial: Trial, work: Callable[[], T]) -> T:
-    return cast("T", Call(trial.subject, "a visit", work).answer())
+    return cast("T", TimedCall(trial.subject, "a visit", work).answer())
 
 
 def _result(

@@ -7,7 +7,7 @@ from datetime import timedelta
 from typing import cast
 from unittest import SkipTest
 
-from cluster_reconciler.executors.conformance.calls import Call, CallRaised
+from cluster_reconciler.executors.conformance.calls import CallRaised, TimedCall
 from cluster_reconciler.executors.conformance.subject import LawBroken, require
 from cluster_reconciler.executors.conformance.trial import Lease, Trial, need
 from cluster_reconciler.executors.machines import Machines
@@ -123,7 +123,7 @@ def law_list_compares_every_tag(trial: Trial) -> None:
         raise SkipTest("this law is for the four methods of a Machines")
     trial.listed(trial.create())
     machines, tags = cast("Machines", trial.made), {RUN: str(trial.run), NODE: "none-0"}
-    ids = Call(
+    ids = TimedCall(
         trial.subject, "list", lambda: [machine.id for machine in machines.list(tags)]
     ).answer()
     require(not ids, f"no machine has all of {tags}, but list answered {ids}")

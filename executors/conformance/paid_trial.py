@@ -11,7 +11,7 @@ from unittest import SkipTest
 from msgspec.structs import replace
 
 from cluster_reconciler.executors.capabilities import Capabilities
-from cluster_reconciler.executors.conformance.calls import Call
+from cluster_reconciler.executors.conformance.calls import TimedCall
 from cluster_reconciler.executors.conformance.cleanup import clean_up
 from cluster_reconciler.executors.conformance.meter import BILLED_MIN_S, Meter
 from cluster_reconciler.executors.conformance.subject import Subject
@@ -122,7 +122,7 @@ class PaidTrial(Trial):
             self._go_on()
             time.sleep(min(left, LOOK_S))
 
-    def begin(self, method: str, *arguments: object) -> Call:
+    def begin(self, method: str, *arguments: object) -> TimedCall:
         """Start a call of the provider's `method` without waiting for it.  Calls that create or
         destroy a machine also update the cost estimate.
         """
@@ -132,7 +132,7 @@ class PaidTrial(Trial):
             "destroy_lease": partial(self._destroy, self.provider),
         }
         call = metered.get(method) or getattr(self.provider, method)
-        return Call(self.subject, method, partial(call, *arguments), self._go_on)
+        return TimedCall(self.subject, method, partial(call, *arguments), self._go_on)
 
     def _rent(
         self, provider: Provider, identity: AttemptIdentity, spec: LogicalNodeSpec

@@ -12,7 +12,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.executors.capabilities import Capabilities
-from cluster_reconciler.executors.conformance.calls import Call
+from cluster_reconciler.executors.conformance.calls import TimedCall
 from cluster_reconciler.executors.conformance.node import Node
 from cluster_reconciler.executors.conformance.subject import LawBroken, Subject, require
 from cluster_reconciler.executors.machines import Machines
@@ -84,7 +84,7 @@ class Trial:
         self.run = RunId(10**9 + secrets.randbelow(10**9))
         self.word = f"law{secrets.token_hex(4)}"
         self.identities: set[AttemptIdentity] = set()
-        self.orders: list[tuple[AttemptIdentity, Call]] = []
+        self.orders: list[tuple[AttemptIdentity, TimedCall]] = []
         self.destroyed: set[tuple[AttemptIdentity, str]] = set()
         self.nodes: list[Node] = []
         self.lives: dict[AttemptIdentity, tuple[Lease, int]] = {}
@@ -128,7 +128,7 @@ class Trial:
         self.open.append(self.provider)
         if close_old:
             self.closed.append(self.open.pop(-2))
-            Call(self.subject, "close", old.close).answer()
+            TimedCall(self.subject, "close", old.close).answer()
 
     def take_over(self, lease: Lease) -> None:
         """Simulate a reconciler restart: close the provider, create a new one, and register this
@@ -151,10 +151,10 @@ class Trial:
                 text = re.sub(ours, theirs, text)
         return text
 
-    def begin(self, method: str, *arguments: object) -> Call:
+    def begin(self, method: str, *arguments: object) -> TimedCall:
         """Start a call of the provider's `method` on another thread, and return its handle."""
         provider = self.provider
-        return Call(self.subject, method, lambda: getattr(provider, method)(*arguments))
+        return TimedCall(self.subject, method, lambda: getattr(provider, method)(*arguments))
 
     def call(self, method: str, *arguments: object) -> Any:  # noqa: ANN401  as the method answers
         """Call the provider's `method`, and return its result.  Raise LawBroken if it fails."""
@@ -201,7 +201,7 @@ class Trial:
             boot,
         )
 
-    def order(self, identity: AttemptIdentity, boot: BootSpec = BOOT) -> Call:
+    def order(self, identity: AttemptIdentity, boot: BootSpec = BOOT) -> TimedCall:
         """Start a `create_lease` call without waiting, and remember it for the cleanup."""
         call = self.begin("create_lease", identity, self.spec(identity, boot))
         self.orders.append((identity, call))

@@ -8,7 +8,7 @@ can be made to the socket `sock` in the node's folder:
                       {"t": "beat", "seconds": ...}, which asks for an empty line so often;
                       {"t": "hold", "seconds": ...}, see `Spec.hold`;
                       {"t": "stop"}, which needs no hello
-    from the keeper   the `State`, and again after each change; `Output`; a `Gap`;
+    from the keeper   the `State`, and again after each change; `OutputLines`; a `Gap`;
                       {"t": "warning", "text": ...};
                       {"t": "backlog"}: a job has ended, and its end follows the rest of its output;
                       or {"t": "refused", "reason": ...}, and the connection ends;
@@ -345,7 +345,7 @@ class State(_StateOptions):
     """Whether all processes of the node have exited."""
 
 
-class Output(TypedDict):
+class OutputLines(TypedDict):
     """A message with consecutive lines of one output stream."""
 
     t: Literal["output"]

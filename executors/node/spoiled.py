@@ -30,7 +30,7 @@ BY_SETUP = "inputs.setup"
 _PACKED = ".gz", ".bz2", ".xz", ".zst", ".lz4", ".lzma", ".Z"
 
 
-class Guard:
+class FileGuard:
     """Says which of a job's sent files are restored before one start of its setup or command."""
 
     def __init__(
@@ -99,7 +99,7 @@ def conversions_of(missing: Iterable[str], sent: Container[str]) -> list[tuple[s
     return pairs
 
 
-def prepare_restore(folder: str, work: str, guard: Guard) -> set[str]:
+def prepare_restore(folder: str, work: str, guard: FileGuard) -> set[str]:
     """Return the paths to deliver as `RESTORED` to the node in `folder`, and remove their
     conversions from its working folder, `work`.
     """
@@ -123,7 +123,7 @@ def prepare_restore(folder: str, work: str, guard: Guard) -> set[str]:
     return spoiled
 
 
-def _changes(folder: str, work: str, guard: Guard) -> tuple[set[str], set[str]]:
+def _changes(folder: str, work: str, guard: FileGuard) -> tuple[set[str], set[str]]:
     """Return the guarded paths that have changed since they were sent, and those that are gone."""
     changed: set[str] = set()
     missing: set[str] = set()

@@ -33,9 +33,9 @@ from cluster_reconciler.executors.node.trees.listing import (
 )
 from cluster_reconciler.executors.node.trees.stream import (
     END,
-    Progress,
-    Reader,
     Receiver,
+    SectionReader,
+    TransferProgress,
     check_room,
     content,
     digest_of,
@@ -120,9 +120,9 @@ def serve(
     """
     try:
         if order["name"]:
-            Copy().receive(path, os.fsdecode(bytes.fromhex(order["name"])), pieces, reply)
+            CopyEnd().receive(path, os.fsdecode(bytes.fromhex(order["name"])), pieces, reply)
         else:
-            Copy().send(Sender(path, is_lenient=order["is_lenient"]), pieces, reply)
+            CopyEnd().send(Sender(path, is_lenient=order["is_lenient"]), pieces, reply)
     except BadStream as error:
         raise OSError(str(error)) from error
     except OSError as error:
@@ -241,7 +241,7 @@ class Sender:
             raise self.failed[-1] from error
 
 
-class Copy:
+class CopyEnd:
     """One end of a `cp`, either sending or receiving.  Reuse the object for a retry, because it
     remembers which files are done.
 
@@ -254,7 +254,7 @@ class Copy:
         """Start a copy.  `expect` is called with the bytes left to transfer, as soon as those are
         known.
         """
-        self.progress, self._expect = Progress(), expect
+        self.progress, self._expect = TransferProgress(), expect
         self.files = self.size = 0
         self.unchanged: int | None = None
         """The number of non-empty files that the target already had before the first try."""
@@ -274,7 +274,7 @@ class Copy:
 
         `pieces` yields the bytes that come from the receiver, and `reply` sends bytes to it.
         """
-        reader, entries, self.is_sent = Reader(pieces), sender.tree.entries, False
+        reader, entries, self.is_sent = SectionReader(pieces), sender.tree.entries, False
         marked = (
             entry._replace(key=_SETTLED + entry.key) if entry.key in self._settled else entry
             for entry in entries
@@ -307,7 +307,7 @@ class Copy:
         folders are merged.  Even a malicious sender cannot write outside the destination, or
         through a symbolic link.
         """
-        reader = Reader(pieces)
+        reader = SectionReader(pieces)
         entries = unpacked(reader.section())
         target = _Target(path, name, entries)
 

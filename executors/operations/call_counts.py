@@ -34,7 +34,7 @@ BOUNDS_S = (0.005, 0.025, 0.1, 0.25, 1.0, 2.5, 10.0, 30.0, 120.0, 600.0)
 """The upper bounds, in seconds, of the histogram buckets for the duration of provider calls."""
 
 
-class Calls(Struct, gc=False):
+class CallStatistics(Struct, gc=False):
     """The statistics of the calls to one method of one provider."""
 
     running: int = 0
@@ -52,7 +52,7 @@ class CallCounts:
     def __init__(self, clock: Callable[[], float] = monotonic) -> None:
         self._clock = clock
         self._lock = threading.Lock()
-        self._calls = {operation: Calls() for operation in OPERATIONS}
+        self._calls = {operation: CallStatistics() for operation in OPERATIONS}
         self.was_called = False
 
     def counted(self, operation: str, call: Callable[[], T]) -> T:
@@ -74,7 +74,7 @@ class CallCounts:
                 calls.seconds += seconds
                 calls.ended[bucket] += 1
 
-    def read(self) -> dict[str, Calls]:
+    def read(self) -> dict[str, CallStatistics]:
         """Return a copy of the statistics, by the name of the provider's method."""
         with self._lock:
             return {

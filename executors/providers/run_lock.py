@@ -32,7 +32,7 @@ class RunHeld(Exception):
     """The id of the process that holds the lock, or None if it is unknown."""
 
 
-class RunLock:
+class RunFileLock:
     """A file lock that keeps other processes from managing the same run.  Closing it does not
     remove the file.
     """
@@ -62,7 +62,7 @@ class RunLock:
             _closed_at[self._path] = monotonic()
 
 
-_held: "weakref.WeakSet[RunLock]" = weakref.WeakSet()
+_held: "weakref.WeakSet[RunFileLock]" = weakref.WeakSet()
 _closed_at: dict[Path, float] = {}
 
 
@@ -76,15 +76,15 @@ def _let_go_in_a_fork() -> None:
 os.register_at_fork(after_in_child=_let_go_in_a_fork)
 
 
-def lock_run(state_dir: Path, run_id: RunId) -> RunLock:
+def lock_run(state_dir: Path, run_id: RunId) -> RunFileLock:
     """Lock the run for this process.  Raises OSError, or RunHeld, which names the holder."""
     path = state_dir / f"run-{run_id}.lock"
     until = _closed_at.pop(path, -LINGER_S) + LINGER_S
     while monotonic() < until:
         with contextlib.suppress(RunHeld):
-            return RunLock(path)
+            return RunFileLock(path)
         sleep(0.01)
-    return RunLock(path)
+    return RunFileLock(path)
 
 
 def _locked_file(path: Path) -> int:

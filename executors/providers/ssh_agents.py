@@ -22,7 +22,7 @@ that command when an agent is needed.
 """
 
 
-class Agent(NamedTuple):
+class SshAgent(NamedTuple):
     """Identifies an ssh-agent by its socket.  The socket's creation time is included to detect an
     agent that was restarted at the same path.
     """
@@ -56,7 +56,7 @@ def accept_offers(run_folder: Path, hint: Callable[[], str]) -> None:
     _runs[run_folder] = hint
 
 
-def known() -> list[Agent]:
+def known() -> list[SshAgent]:
     """Return the ssh-agent in SSH_AUTH_SOCK, followed by those that CLI commands have shared with
     this process.  Some may no longer be running.
     """
@@ -64,7 +64,7 @@ def known() -> list[Agent]:
     offered = (_target(folder / _LINK) for folder in _runs.copy())
     for path in dict.fromkeys([os.environ.get(VARIABLE, ""), *offered]):
         with suppress(OSError):
-            agents.append(Agent(path, os.stat(path).st_mtime_ns))
+            agents.append(SshAgent(path, os.stat(path).st_mtime_ns))
     return agents
 
 

@@ -33,17 +33,17 @@ _CONTROLS = dict(zip("abfnrtv", "\a\b\f\n\r\t\v", strict=True))
 _AS_TEXT = "or put the value in single quotes"
 
 
-class BadLine(Exception):
+class BadEnvLine(Exception):
     """A line of a `.env` file is invalid.  The text gives its number, the cause and advice."""
 
 
-class _Refused(Exception):
+class _BadSyntax(Exception):
     """A syntax error in a `.env` file, before its line number is added."""
 
 
 def variables_in(content: bytes, outer: Mapping[str, str]) -> dict[str, str]:
-    """Parse the content of a `.env` file and return its variables.  Raises BadLine for an invalid
-    line.
+    """Parse the content of a `.env` file and return its variables.  Raises BadEnvLine for an
+    invalid line.
 
     `${NAME}` in a value is replaced by the variable from an earlier line or, if there is none, from
     `outer`.
@@ -60,7 +60,7 @@ def variables_in(content: bytes, outer: Mapping[str, str]) -> dict[str, str]:
             room -= len(value.encode(errors="replace"))
             if room < 0:
                 raise _too_large()
-        except _Refused as refused:
+        except _BadSyntax as refused:
             raise _at(text[:at], str(refused)) from None
         variables[name], at = value, end
     return variables
@@ -85,25 +85,27 @@ def _with_newlines(text: str) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
-def _at(before: str, reason: str) -> BadLine:
+def _at(before: str, reason: str) -> BadEnvLine:
     number = before.count("\n") + 1
-    return BadLine(f"line {number}: {reason}")
+    return BadEnvLine(f"line {number}: {reason}")
 
 
-def _too_large() -> _Refused:
+def _too_large() -> _BadSyntax:
     limit = f"{VALUES_BYTES_MAX // 1024} KiB"
-    return _Refused(f"the values grow beyond {limit}; send large ones as files, with inputs")
+    return _BadSyntax(f"the values grow beyond {limit}; send large ones as files, with inputs")
 
 
 def _assignment(text: str, at: int, known: Mapping[str, str]) -> tuple[str, str, int]:
     """Parse one NAME=VALUE at offset `at`, and return the name, the value and the end offset."""
     start = _START.match(text, at)
     if start is None or not (start[2] or _BLANK.match(text, start.end())):
-        raise _Refused("expected NAME=VALUE, with a name of letters, digits and _, no digit first")
+        raise _BadSyntax(
+            "expected NAME=VALUE, with a name of letters, digits and _, no digit first"
+        )
     name, at = start[1], start.end()
     if not start[2]:
         if name not in known:
-            raise _Refused(
+            raise _BadSyntax(
                 "it has a name without a value, which is not set here either; add =VALUE"
             )
         return name, known[name], at
@@ -111,14 +113,14 @@ def _assignment(text: str, at: int, known: Mapping[str, str]) -> tuple[str, str,
         line = _UNQUOTED.match(text, at)
         assert line is not None, "every line has an end"
         if (value := line[0].strip()).startswith(("`", "\u201c", "\u201e", "\u2018")):
-            raise _Refused("the value begins with a backtick or a curly quote; use ' or \"")
+            raise _BadSyntax("the value begins with a backtick or a curly quote; use ' or \"")
         return name, _expanded(value, "", known), line.end()
     quote = opening[1]
     if (inner := _QUOTED[quote].match(text, opening.end())) is None:
-        raise _Refused(f"the quote is never closed; add {quote} at the end of the value")
+        raise _BadSyntax(f"the quote is never closed; add {quote} at the end of the value")
     if not _BLANK.match(text, inner.end()):
         remedy = f"close it at the end of the value, and write \\{quote} for one inside"
-        raise _Refused(f"text follows where the quote is closed; {remedy}")
+        raise _BadSyntax(f"text follows where the quote is closed; {remedy}")
     value = inner[1].replace("\\'", "'") if quote == "'" else _expanded(inner[1], quote, known)
     return name, value, inner.end()
 
@@ -142,14 +144,16 @@ def _meaning(match: re.Match[str], known: Mapping[str, str]) -> str:
         return _CONTROLS.get(escape, escape)
     if match["bare"]:  # Compose replaces it, and python-dotenv does not.
         if match["bare"] in known:
-            raise _Refused(f"$NAME may be a variable or text; write ${{NAME}}, {_AS_TEXT}")
+            raise _BadSyntax(f"$NAME may be a variable or text; write ${{NAME}}, {_AS_TEXT}")
         return match[0]
     if not match["name"]:
-        raise _Refused(f"only ${{NAME}} and ${{NAME:-default}} are replaced; use these, {_AS_TEXT}")
+        raise _BadSyntax(
+            f"only ${{NAME}} and ${{NAME:-default}} are replaced; use these, {_AS_TEXT}"
+        )
     value = known.get(match["name"])
     if value or (value is not None and match["how"] != ":-"):
         return value
     if not match["how"]:
         cause = "${NAME} names a variable that is set neither above nor where the reconciler runs"
-        raise _Refused(f"{cause}; set it, write ${{NAME:-default}}, {_AS_TEXT}")
+        raise _BadSyntax(f"{cause}; set it, write ${{NAME:-default}}, {_AS_TEXT}")
     return match["default"]

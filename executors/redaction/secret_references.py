@@ -128,7 +128,7 @@ def read_env_file(path: str, earlier: Mapping[str, str], *, shown: str) -> Hidde
         return HiddenValues(
             env_file.variables_in(_content(path, shown), {**environment(), **earlier})
         )
-    except env_file.BadLine as bad:
+    except env_file.BadEnvLine as bad:
         raise ReferenceUnresolved(f"{shown}, {bad}") from None
 
 

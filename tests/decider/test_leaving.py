@@ -7,8 +7,8 @@ import pytest
 from cluster_reconciler.decider.leaving import (
     Fate,
     MachineEnd,
+    NodeProgress,
     Outlook,
-    Progress,
     Safe,
     Terms,
     if_left,
@@ -29,18 +29,18 @@ TERMS = {
 @pytest.mark.parametrize(
     ("terms", "progress", "outlook"),
     [
-        ("on demand", Progress.IN_LINE, Outlook(Fate.WAITS, Safe.LATER)),
-        ("on demand", Progress.STARTING, Outlook(Fate.WAITS, Safe.SOON)),
-        ("on demand", Progress.BEGUN, Outlook(Fate.FINISHES, Safe.NOW)),
-        ("on demand", Progress.ENDED, Outlook(Fate.FINISHES, Safe.NOW)),
-        ("on demand", Progress.UNWANTED, Outlook(Fate.KEEPS_MACHINE, Safe.SOON)),
-        ("spot", Progress.STARTING, Outlook(Fate.WAITS, Safe.AT_END)),
-        ("spot", Progress.BEGUN, Outlook(Fate.FINISHES, Safe.AT_END, loses_outputs=True)),
-        ("spot", Progress.ENDED, Outlook(Fate.FINISHES, Safe.SOON, loses_outputs=True)),
-        ("no timer", Progress.BEGUN, Outlook(Fate.FINISHES, Safe.AT_END)),
-        ("an hour", Progress.BEGUN, Outlook(Fate.STOPPED, Safe.AT_END)),
-        ("local", Progress.BEGUN, Outlook(Fate.STOPPED, Safe.AT_END)),
-        ("service", Progress.BEGUN, Outlook(Fate.STOPPED, Safe.NEVER)),
+        ("on demand", NodeProgress.IN_LINE, Outlook(Fate.WAITS, Safe.LATER)),
+        ("on demand", NodeProgress.STARTING, Outlook(Fate.WAITS, Safe.SOON)),
+        ("on demand", NodeProgress.BEGUN, Outlook(Fate.FINISHES, Safe.NOW)),
+        ("on demand", NodeProgress.ENDED, Outlook(Fate.FINISHES, Safe.NOW)),
+        ("on demand", NodeProgress.UNWANTED, Outlook(Fate.KEEPS_MACHINE, Safe.SOON)),
+        ("spot", NodeProgress.STARTING, Outlook(Fate.WAITS, Safe.AT_END)),
+        ("spot", NodeProgress.BEGUN, Outlook(Fate.FINISHES, Safe.AT_END, loses_outputs=True)),
+        ("spot", NodeProgress.ENDED, Outlook(Fate.FINISHES, Safe.SOON, loses_outputs=True)),
+        ("no timer", NodeProgress.BEGUN, Outlook(Fate.FINISHES, Safe.AT_END)),
+        ("an hour", NodeProgress.BEGUN, Outlook(Fate.STOPPED, Safe.AT_END)),
+        ("local", NodeProgress.BEGUN, Outlook(Fate.STOPPED, Safe.AT_END)),
+        ("service", NodeProgress.BEGUN, Outlook(Fate.STOPPED, Safe.NEVER)),
     ],
 )
 def test_a_nodes_outlook_follows_from_its_terms_and_progress(terms, progress, outlook):
@@ -48,7 +48,7 @@ def test_a_nodes_outlook_follows_from_its_terms_and_progress(terms, progress, ou
 
 
 def test_a_run_is_safe_when_its_last_node_is_or_when_it_ends():
-    outlooks = [if_left(TERMS[name], Progress.BEGUN) for name in ("on demand", "service")]
+    outlooks = [if_left(TERMS[name], NodeProgress.BEGUN) for name in ("on demand", "service")]
 
     assert safe_from(outlooks, ends_with_jobs=False) is Safe.NEVER
     assert safe_from(outlooks, ends_with_jobs=True) is Safe.AT_END

@@ -48,7 +48,7 @@ def digest_of_many_traces():
     """A digest of the states that 40 random histories end in, before and after they settle."""
     draw = random.Random(5)
     digest = hashlib.sha256()
-    steps = [*Step, Step.PASS, Step.ANSWER]
+    steps = [*Step, Step.CYCLE, Step.ANSWER]
     for _ in range(40):
         world = World()
         world.run([(draw.choice(steps), draw.randrange(12)) for _ in range(50)])

@@ -115,7 +115,7 @@ def test_the_planner_stops_adding_nodes_but_still_deletes_them_when_it_runs_out_
     assert not reconcile(state, shape(), T0).allocator_exhausted
 
 
-def test_the_next_reconcile_pass_is_scheduled_for_the_earliest_node_deadline_if_there_is_one():
+def test_the_next_planning_cycle_is_scheduled_for_the_earliest_node_deadline_if_there_is_one():
     backing_off = w.answered(creating(), w.failed())
 
     assert plan_for(creating(), backing_off, w.bootstrapping(), ready()).requeue_at == at(1)

@@ -58,7 +58,7 @@ def test_an_open_session_keeps_putting_off_the_end_of_a_kept_machine(user, monke
     def machine():
         return next(node for node in run.status(details=False).nodes if node.is_pool)
 
-    with client.ExecSessions(connection_of(run)).open(machine().node, Run((b"cat",))):
+    with client.ClientSessions(connection_of(run)).open(machine().node, Run((b"cat",))):
         first_end = machine().until
         until(lambda: (machine().until - first_end).total_seconds() > 1)
     user("down -r kept")

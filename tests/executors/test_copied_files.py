@@ -4,14 +4,14 @@ import os
 
 import pytest
 
-from cluster_reconciler.executors.copied_files import Differences, differences_from_git, files_in
+from cluster_reconciler.executors.copied_files import GitDifferences, differences_from_git, files_in
 from tests.kits.file_trees import write
 from tests.kits.ssh.hosts import run
 
 pytestmark = pytest.mark.process
 
 
-NONE = Differences([], [], [])
+NONE = GitDifferences([], [], [])
 
 
 @pytest.fixture(autouse=True)
@@ -47,7 +47,7 @@ def test_copying_code_includes_a_nested_repositorys_tracked_files_and_reports_di
     (app / "lib/.git/info/exclude").write_text("private")
 
     assert "lib/tracked.dat" in files_in(app)
-    assert differences_from_git(app) == Differences(["lib/private"], ["lib/new.dat"], [])
+    assert differences_from_git(app) == GitDifferences(["lib/private"], ["lib/new.dat"], [])
 
 
 def test_a_file_ignored_only_by_the_global_gitignore_is_copied_and_listed_as_a_difference_from_git(
@@ -57,7 +57,7 @@ def test_a_file_ignored_only_by_the_global_gitignore_is_copied_and_listed_as_a_d
     write(tmp_path, {"git/ignore": ".env"})
 
     assert ".env" in files_in(app)
-    assert differences_from_git(app) == Differences([".env"], [], [])
+    assert differences_from_git(app) == GitDifferences([".env"], [], [])
 
 
 def test_an_explicitly_copied_folder_is_included_even_if_gitignored(tmp_path):

@@ -9,7 +9,7 @@ from datetime import datetime, timedelta
 import loguru
 import pytest
 
-from cluster_reconciler.executors.backlog import Backlog
+from cluster_reconciler.executors.backlog import BackgroundQueue
 from cluster_reconciler.executors.log import logger
 from tests.kits.log_kit import logged
 from tests.kits.waiting import DEADLINE, DEADLINE_S
@@ -162,7 +162,7 @@ def test_a_log_queue_whose_thread_fails_to_start_retries_at_the_next_item_and_de
     monkeypatch,
 ):
     taken = []
-    backlog = Backlog("test", taken.extend, 10)
+    backlog = BackgroundQueue("test", taken.extend, 10)
 
     def refuse(_thread):
         raise RuntimeError("can't start new thread")

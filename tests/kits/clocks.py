@@ -28,7 +28,7 @@ POLL_S = 0.01
 """A waiting thread notices a step of the clock within this real time."""
 
 
-class SteppedClock(remote_clock.Clock):
+class SteppedClock(remote_clock.WaitingClock):
     def __init__(self):
         self._lock = threading.Lock()
         self._offset, self._paused_at = 0.0, None

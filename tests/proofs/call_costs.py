@@ -39,7 +39,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler import ClusterExecutor
 from cluster_reconciler.actors.functions.calls import Packer
-from cluster_reconciler.actors.functions.surroundings import Surroundings
+from cluster_reconciler.actors.functions.surroundings import ScriptSurroundings
 from cluster_reconciler.actors.records.contents import with_contents
 from cluster_reconciler.actors.records.format import encoded
 from cluster_reconciler.actors.records.reader import read
@@ -259,7 +259,9 @@ def many_files(options):
             Path(f"data/{number % 100}/{number}").write_text("small")
         os.mkdir("node")
         paths = project / "observed", project / "plain"
-        for path, surroundings in zip(paths, (Surroundings({}, is_local=True), None), strict=True):
+        for path, surroundings in zip(
+            paths, (ScriptSurroundings({}, is_local=True), None), strict=True
+        ):
             Packer("", surroundings).pack(read_all, [str(project / "data")], {}).save(path)
             run(path)
         is_quick = compare(run, paths, {TIME: 1.2}, 5 * options.turns)

@@ -28,7 +28,7 @@ def lease_check(world, provider, seconds, is_alive, lost):
 
 
 def stays_silent(world, seconds, safety_tick=None):
-    """Let time pass. Nothing may happen but the passes of the safety tick."""
+    """Let time pass. Nothing may happen but the cycles of the safety tick."""
     cluster = world.cluster
     before, passes, events = cluster.state, cluster.passes, len(cluster.events)
     world.run(seconds)

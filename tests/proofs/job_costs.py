@@ -20,7 +20,7 @@ from loguru import logger
 from msgspec.structs import replace
 
 from cluster_reconciler import Cluster, ClusterShape, Group, ProcessProvider, RetryPolicy
-from cluster_reconciler.actors.bench.loop import Loop
+from cluster_reconciler.actors.bench.loop import DriverLoop
 from cluster_reconciler.actors.bench.replies import replies_to, shape_of
 from cluster_reconciler.actors.bench.stopwatch import quiet
 from cluster_reconciler.messages import (
@@ -93,7 +93,7 @@ def job_shapes(nodes):
 
 def microseconds_of_an_end(shape, code, events):
     """The medians until the first effects are dispatched, and until all that follows is done."""
-    loop, firsts, wholes = Loop(shape), [], []
+    loop, firsts, wholes = DriverLoop(shape), [], []
     loop.converge_in_batches(SafetyTick())
     nodes = loop.driver.state.nodes
     with quiet():

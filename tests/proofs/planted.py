@@ -13,7 +13,7 @@ from cluster_reconciler.actors.driver.outputs import Tell, WakeAt
 from cluster_reconciler.decider import Insert, Restart, expire
 from cluster_reconciler.decider.addresses import awaited
 from cluster_reconciler.decider.folding.failures import count_failure
-from cluster_reconciler.executors.operations.provisioner import Holding
+from cluster_reconciler.executors.operations.provisioner import HeldResource
 from cluster_reconciler.messages import EffectError, NodeLost, NodeMissing, RunPass
 from cluster_reconciler.messages import OperationKind as Kind
 
@@ -66,7 +66,7 @@ def _believe_listings(right, driver, node_id, attempt, observation):
     right(driver, node_id, attempt, observation)
 
 
-def _queue_no_pass(right, driver, *values):
+def _queue_no_cycle(right, driver, *values):
     """Ticks and deadlines still do."""
     queued, driver.queued = driver.queued, True
     answer = right(driver, *values)
@@ -74,13 +74,13 @@ def _queue_no_pass(right, driver, *values):
     return answer
 
 
-def _insert_without_pass(right, driver, action, now):
+def _insert_without_cycle(right, driver, action, now):
     if isinstance(action, Insert | Restart):
-        return _queue_no_pass(right, driver, action, now)
+        return _queue_no_cycle(right, driver, action, now)
     return right(driver, action, now)
 
 
-def _lose_passes(_right, driver, *, by_tick=False):
+def _lose_cycles(_right, driver, *, by_tick=False):
     if not driver.queued:
         driver.queued = True
         driver._outputs.append(Tell(RunPass()))
@@ -107,7 +107,7 @@ def _await_only_machines(right, named, observed, desired):
 _CLEAN = "decider.steps:holds_nothing decider.transitions:holds_nothing"
 _DRIVER = "actors.driver.driver:Driver"
 _OPERATIONS = "executors.operations"
-_HOLDING = f"{_OPERATIONS}.provisioner:Holding"
+_HOLDING = f"{_OPERATIONS}.provisioner:HeldResource"
 _WITHDRAW = f"{_OPERATIONS}.executor:Attempt.withdraw"
 _EXECUTORS = f"{_OPERATIONS}.executor:Executors"
 
@@ -140,11 +140,11 @@ FAULTS = {
         f"{_HOLDING}.interrupted",
         lambda _right, holding, _at: holding.refused(),
     ),
-    "a create does not look first": (f"{_HOLDING}.making", _answers(Holding())),
-    "every absence is conclusive": (f"{_HOLDING}.not_seen", _answers((Holding(), True))),
+    "a create does not look first": (f"{_HOLDING}.making", _answers(HeldResource())),
+    "every absence is conclusive": (f"{_HOLDING}.not_seen", _answers((HeldResource(), True))),
     "provisioners forget lost creates": (
         f"{_OPERATIONS}.provisioner:_after_failure",
-        _answers(Holding()),
+        _answers(HeldResource()),
     ),
     "a running operation is withdrawn": (_WITHDRAW, _answers(True)),
     "an expired operation runs": (_WITHDRAW, _answers(False)),
@@ -157,7 +157,7 @@ FAULTS = {
     "old attempts are believed": (f"{_DRIVER}._fold", _believe_old_attempts),
     "a listing is believed": (f"{_DRIVER}._fold", _believe_listings),
     "two nodes have one machine": (
-        "actors.driver.admission:Machines.checked",
+        "actors.driver.admission:MachineOwners.checked",
         lambda _right, _machines, _nodes, _node_id, observation: observation,
     ),
     "all lost nodes are repaired at once": (
@@ -196,17 +196,17 @@ FAULTS = {
         "decider.incremental:IncrementalReconciler._open_who_names",
         _answers(None),
     ),
-    "news queues no pass": (f"{_DRIVER}._fold", _queue_no_pass),
-    "an insert queues no pass": (f"{_DRIVER}._apply", _insert_without_pass),
+    "news queues no cycle": (f"{_DRIVER}._fold", _queue_no_cycle),
+    "an insert queues no cycle": (f"{_DRIVER}._apply", _insert_without_cycle),
     "a deadline wakes nobody": (
         f"{_DRIVER}._apply",
         lambda right, *all: (right(*all), None)[1],
     ),
-    "a pass sets no timer": (
-        f"{_DRIVER}._run_pass",
+    "a cycle sets no timer": (
+        f"{_DRIVER}._run_cycle",
         lambda right, driver: (right(driver), driver._outputs.append(WakeAt(None))),
     ),
-    "a lost pass stays lost": (f"{_DRIVER}.request_pass", _lose_passes),
+    "a lost cycle stays lost": (f"{_DRIVER}.request_cycle", _lose_cycles),
     "a drained driver takes shapes": (f"{_DRIVER}.drain", _drain_and_go_on),
     "a converged cluster wakes": ("actors.testing.cluster:_World.wake_at", _wake_every_minute),
 }

@@ -126,7 +126,7 @@ def test_a_failed_fault_injection_case_is_printed_with_the_command_that_replays_
     name = "one-node/2/pass-lost"
     found = case_named(name)
     found.live()
-    plant("a lost pass stays lost", monkeypatch.setattr)
+    plant("a lost cycle stays lost", monkeypatch.setattr)
 
     told = tally((found,))
     print_tally(told)

@@ -14,7 +14,7 @@ TICK = timedelta(seconds=30)
 
 @pytest.fixture
 def broken_booking(monkeypatch):
-    """A defect where the driver's first pass is booked: the message is contained before it is
+    """A defect where the driver's first cycle is booked: the message is contained before it is
     handled, and so it is lost."""
     lost, deliver = [], actor.Delivery
 
@@ -29,7 +29,7 @@ def broken_booking(monkeypatch):
 
 @pytest.mark.usefixtures("broken_booking")
 def test_a_periodic_timer_triggers_reconciliation_if_the_message_that_requested_it_was_lost():
-    # given a cluster whose first pass got lost: it is queued for ever, and nothing queues another
+    # given a cluster whose first cycle got lost: it is queued for ever, and nothing queues another
     c = SteppingCluster(shape(), retry=NO_JITTER, start=T0, safety_tick=TICK)
     assert (c.drive(), c.queued, c.passes) == ([], True, 0)
 
@@ -38,7 +38,7 @@ def test_a_periodic_timer_triggers_reconciliation_if_the_message_that_requested_
     assert not c.queued
 
 
-def test_two_simultaneous_periodic_checks_cause_only_one_reconcile_pass():
+def test_two_simultaneous_periodic_checks_cause_only_one_planning_cycle():
     c = SteppingCluster(shape(), retry=NO_JITTER, start=T0)
     c.drive()
     before = c.passes

@@ -93,7 +93,7 @@ _DECIDE = "    decisions = _in_order(_decisions(observed, expanded, now), observ
 _APPLY = "self._put(node_id, node)\n"
 
 FAULTS = {
-    "1 the decider notes its passes in the limits that it was given": (
+    "1 the decider notes its cycles in the limits that it was given": (
         reconcile,
         _DECIDE,
         "    from cluster_reconciler.messages import ProviderLimits\n"
@@ -159,11 +159,11 @@ FAULTS = {
         "if False",
         state.check_correlation,
     ),
-    "9 a pass is run, instead of queued, whenever one is asked for": (
-        Driver.request_pass,
+    "9 a cycle is run, instead of queued, whenever one is asked for": (
+        Driver.request_cycle,
         "self._outputs.append(Tell(RunPass()))",
-        "self._run_pass()",
-        Driver._run_pass,
+        "self._run_cycle()",
+        Driver._run_cycle,
     ),
     "10 one failed cancel is enough to destroy the machine under a running session": (
         steps.cancel_gave_way,
@@ -202,8 +202,8 @@ FAULTS = {
 
 
 def switched_off(check):
-    if check is Driver._run_pass:
-        return planted(check, 'assert not self.processing, "a pass within a pass"', "pass")
+    if check is Driver._run_cycle:
+        return planted(check, 'assert not self.processing, "a cycle within a cycle"', "pass")
     return becoming(check, (lambda *_values, **_options: None).__code__)
 
 

@@ -7,7 +7,7 @@ from importlib import import_module
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.store import first_state, run_record
+from cluster_reconciler.actors.store import first_state, tracker
 from cluster_reconciler.decider import budget, incremental, limits
 from cluster_reconciler.decider.folding import results
 from cluster_reconciler.decider.lives import rules
@@ -26,8 +26,8 @@ pytestmark = pytest.mark.usefixtures("quiet_log")
 
 
 def forget_results(put):
-    right = run_record.StoredStateTracker.stored
-    put(run_record.StoredStateTracker, "stored", lambda self: replace(right(self), resting=()))
+    right = tracker.StoredStateTracker.stored
+    put(tracker.StoredStateTracker, "stored", lambda self: replace(right(self), resting=()))
 
 
 def skip_the_fetch(put):

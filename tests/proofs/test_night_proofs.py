@@ -5,10 +5,10 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.run_dir import pass_waits
 from cluster_reconciler.actors.service import leaving_answer as answer
-from cluster_reconciler.actors.store import run_record
+from cluster_reconciler.actors.store import tracker
 from cluster_reconciler.decider import checkpoints
 from cluster_reconciler.decider.folding import lives
-from cluster_reconciler.decider.leaving import Progress, if_left
+from cluster_reconciler.decider.leaving import NodeProgress, if_left
 from cluster_reconciler.decider.lives import groups, rules
 from cluster_reconciler.executors.providers.remote.machines.listing import QueueListing
 from cluster_reconciler.executors.providers.slurm.machines import SlurmMachines, SlurmProvider
@@ -44,8 +44,8 @@ def mix_up_two_nodes(put):
 
 
 def store_no_copy(put):
-    right = run_record._lasting
-    put(run_record, "_lasting", lambda life: replace(right(life), saved_to=""))
+    right = tracker._lasting
+    put(tracker, "_lasting", lambda life: replace(right(life), saved_to=""))
 
 
 def share_nothing(put):
@@ -64,7 +64,7 @@ def go_back_without_a_failure(put):
 
 
 def take_a_start_for_a_command(put):
-    put(answer, "if_left", lambda terms, _progress: if_left(terms, Progress.BEGUN))
+    put(answer, "if_left", lambda terms, _progress: if_left(terms, NodeProgress.BEGUN))
 
 
 def promise_every_end(put):

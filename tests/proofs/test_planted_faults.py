@@ -36,8 +36,8 @@ SIMULATION = {
     "every absence is conclusive": LEAK,
     "a running operation is withdrawn": LEAK,
     "a deadline wakes nobody": "nobody would notice",
-    "news queues no pass": LEFT_TO_A_TICK,
-    "an insert queues no pass": LEFT_TO_A_TICK,
+    "news queues no cycle": LEFT_TO_A_TICK,
+    "an insert queues no cycle": LEFT_TO_A_TICK,
     "a drained driver takes shapes": "planned after the drain: Insert(",
     "a listing is believed": "the healthy machine of",
     "all lost nodes are repaired at once": " at once at ('",
@@ -48,7 +48,7 @@ SIMULATION = {
     "a named node wakes nobody": "the plan of what changed is not that of all",
 }
 OF_ADDRESSES = tuple(SIMULATION)[-3:]
-AFTER_THE_FAULTS = ("news queues no pass", "machines that no node has are not named")
+AFTER_THE_FAULTS = ("news queues no cycle", "machines that no node has are not named")
 TRIED_FIRST = {
     "no outdated node is spared": 121,
     "old attempts are believed": 16,
@@ -71,8 +71,8 @@ SEARCH = {
     "every node is clean": NOT_CLEAN,
     "an old backoff delays cleanup": "BeginDelete changed more",
     "an expiry counts twice": "counts 2 failures after 0",
-    "a pass sets no timer": "the driver wakes at None",
-    "news queues no pass": "the driver wakes at",
+    "a cycle sets no timer": "the driver wakes at None",
+    "news queues no cycle": "the driver wakes at",
     "no backoff ends": "",
 }
 DISPATCH_POINTS = (
@@ -92,7 +92,7 @@ DISPATCH_POINTS = (
         "one-node/1/raises-definite-retry-after-before-effect",
         "was dispatched at",
     ),
-    ("a lost pass stays lost", "one-node/2/pass-lost", "a wedge"),
+    ("a lost cycle stays lost", "one-node/2/pass-lost", "a wedge"),
     ("a converged cluster wakes", "one-node/1/reply-doubled-at-once", "passes"),
 )
 MACHINE = ("a running operation is withdrawn", "every node is clean", "every join is overdue")
@@ -127,7 +127,7 @@ def test_the_state_space_search_detects_an_injected_bug_and_lists_the_steps_that
 
     assert SEARCH[fault] in broken.value.reason
     told = next(story(search.setting, broken.value.path, way=broken.value.way))
-    assert told.startswith("   1. 0 s: a pass: Insert g-0")
+    assert told.startswith("   1. 0 s: a cycle: Insert g-0")
 
 
 @pytest.mark.parametrize(("fault", "case", "said"), DISPATCH_POINTS)

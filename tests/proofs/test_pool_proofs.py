@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver import guard
-from cluster_reconciler.actors.store import run_record
+from cluster_reconciler.actors.store import tracker
 from cluster_reconciler.decider.lives import groups, pools, rules
 from tests.kits.searches import searched
 from tests.proofs.search.place import with_a_pool
@@ -38,8 +38,8 @@ def trust_a_found_machine(put):
 
 
 def forget_results(put):
-    right = run_record.StoredStateTracker.stored
-    put(run_record.StoredStateTracker, "stored", lambda self: replace(right(self), resting=()))
+    right = tracker.StoredStateTracker.stored
+    put(tracker.StoredStateTracker, "stored", lambda self: replace(right(self), resting=()))
 
 
 FAULTS = {

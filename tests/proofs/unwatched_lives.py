@@ -36,7 +36,7 @@ class Unwatched(SteppingWorld):
     def steps(self, count):
         """A safety tick's time passes at once, as for a machine that is suspended: a wrong deadline
         would spin until the tick, which in stepped time never comes. Every second time the driver's
-        own timer is lost, so that only the tick makes a pass."""
+        own timer is lost, so that only the tick makes a cycle."""
         for number in range(count):
             if number % 2 == 0:
                 self.cluster.lose_wake()

@@ -28,12 +28,12 @@ from cluster_reconciler.actors.control.run_dir.controlled import (
     why_not_at,
 )
 from cluster_reconciler.actors.control.run_dir.projects import full_name, whereabouts
-from cluster_reconciler.actors.controller import requests
-from cluster_reconciler.actors.controller.dial import connected
-from cluster_reconciler.actors.controller.link import Link
+from cluster_reconciler.actors.ssh_controller import requests
+from cluster_reconciler.actors.ssh_controller.dial import connected
+from cluster_reconciler.actors.ssh_controller.link import ControllerLink
 
 if TYPE_CHECKING:
-    from cluster_reconciler.actors.controller.project import Project
+    from cluster_reconciler.actors.ssh_controller.project import Project
 
 _SESSIONS = {"exec": "commands", "cp": "files", "port-forward": "ports"}
 _READS_FILE = {"apply", "restart", "start", "scale"}
@@ -44,7 +44,7 @@ _INTERRUPTED = exit_codes.after_signal(signal.SIGINT)
 
 
 @contextmanager
-def _link_to(run: Controlled, output: Output) -> Iterator[Link]:
+def _link_to(run: Controlled, output: Output) -> Iterator[ControllerLink]:
     here, project = whereabouts()
     with connected(run, output.inform_escaped) as link:
         requests.begin(link, requests.Begin(run.host, str(here or "/"), str(project or "")))
@@ -117,7 +117,7 @@ def of_runs(words: list[str], runs: list[Controlled], options: Options, output: 
             file = requests.ask(link, requests.Ask(name), requests.Chosen).file
             project = project if file == run.file else _applied_since(file, run, options)
         if project is not None:
-            from cluster_reconciler.actors.controller import mirror
+            from cluster_reconciler.actors.ssh_controller import mirror
 
             mirror.hold(link, project, output.inform_escaped)
             mirror.upload(link, project)
@@ -143,13 +143,13 @@ def of_runs(words: list[str], runs: list[Controlled], options: Options, output: 
 
 
 def _forward_following(
-    link: Link, verb: requests.Verb, runs: list[Controlled], output: Output
+    link: ControllerLink, verb: requests.Verb, runs: list[Controlled], output: Output
 ) -> int:
     """Run a subcommand on the controller, and meanwhile download the live files of `runs`."""
     if not any(run.outputs for run in runs):
         return forward(link, verb, output)
     from cluster_reconciler.actors.cli.log import logging_to
-    from cluster_reconciler.actors.controller.live import LiveDownload
+    from cluster_reconciler.actors.ssh_controller.live import LiveDownload
 
     with logging_to(output), ExitStack() as stack:
         endings = [stack.enter_context(LiveDownload(link, run).following()) for run in runs]
@@ -172,7 +172,7 @@ def _applied_since(file: str, run: Controlled, options: Options) -> "Project | N
 
 
 def _without_record(
-    link: Link, run: Controlled, name: str | None, options: Options
+    link: ControllerLink, run: Controlled, name: str | None, options: Options
 ) -> tuple[Controlled, str]:
     """Work out the settings of a remote run of which this machine has no saved record.
 
@@ -224,7 +224,7 @@ def _with_sessions(run: Controlled, options: Options, output: Output) -> int:
     The subcommand runs in this process, and its connections are tunnelled through that host.
     """
     from cluster_reconciler.actors.cli.exec.common import CONNECT_TO_RUN
-    from cluster_reconciler.actors.controller.sessions import ControllerChannel, HostedDashboard
+    from cluster_reconciler.actors.ssh_controller.sessions import ControllerChannel, HostedDashboard
 
     verb = str(options.verb)
     if verb == "exec" and not options.run and options.names[1:] and options.names[0] in run.names:
@@ -280,7 +280,7 @@ def run(words: list[str], options: Options, output: Output) -> int:
     manages.
     """
     from cluster_reconciler.actors.cli.run import declared
-    from cluster_reconciler.actors.controller.project import project_of
+    from cluster_reconciler.actors.ssh_controller.project import project_of
 
     if not (options.hosts or options.provider):
         cause = "-H names where the reconciler runs, and no job runs there unasked"
@@ -300,8 +300,8 @@ def _start(project: "Project", verb: requests.Verb, options: Options, output: Ou
     After `up` or `run`, also fetch the outputs, unless the subcommand was interrupted or the run
     continues in the background.
     """
-    from cluster_reconciler.actors.controller import mirror
-    from cluster_reconciler.actors.controller.outputs import awaits_fetch, look
+    from cluster_reconciler.actors.ssh_controller import mirror
+    from cluster_reconciler.actors.ssh_controller.outputs import awaits_fetch, look
 
     starts = options.verb in {"up", "run"}
     run = project.run
@@ -311,7 +311,7 @@ def _start(project: "Project", verb: requests.Verb, options: Options, output: Ou
         if run.file and not is_named and look(link, replace(run, names=(), outputs=())).is_up:
             _refuse_unless_own(run)
         if starts and mode_of(options).resumes:  # An input may be among these results.
-            from cluster_reconciler.actors.controller.resuming import upload_results
+            from cluster_reconciler.actors.ssh_controller.resuming import upload_results
 
             upload_results(link, run, output.inform_escaped)
         mirror.upload(link, project)
@@ -364,9 +364,9 @@ def _project(file: str, earlier: Controlled | None, provider: str, *, starts: bo
     from cluster_reconciler.actors.control.client.selection import hint
     from cluster_reconciler.actors.control.run_dir.folder import run_folders
     from cluster_reconciler.actors.control.run_dir.stored import StoredSource
-    from cluster_reconciler.actors.controller.project import project_of
     from cluster_reconciler.actors.shapes.faults import format_faults
     from cluster_reconciler.actors.shapes.shape_file import load
+    from cluster_reconciler.actors.ssh_controller.project import project_of
 
     loading = load(file, provider=provider)
     if loading.loaded is None:
@@ -400,16 +400,16 @@ def _recording() -> Iterator[None]:
         raise RequestRefused(f"{cause}; make room, or set XDG_STATE_HOME") from None
 
 
-def _hand_over(link: Link, run: Controlled) -> None:
+def _hand_over(link: ControllerLink, run: Controlled) -> None:
     """Send any secrets that the run needs to the remote host that manages the run."""
     if run.variables or run.secret_files or run.clouds:
-        from cluster_reconciler.actors.controller.project import secrets_of
+        from cluster_reconciler.actors.ssh_controller.project import secrets_of
 
         requests.begin(link, secrets_of(run))
 
 
 def _download_outputs(
-    link: Link,
+    link: ControllerLink,
     runs: list[Controlled],
     options: Options,
     output: Output,
@@ -426,7 +426,7 @@ def _download_outputs(
     """
     from cluster_reconciler.actors.cli.log import logging_to
     from cluster_reconciler.actors.cli.running.command import print_fetched
-    from cluster_reconciler.actors.controller.download import download_run
+    from cluster_reconciler.actors.ssh_controller.download import download_run
 
     is_asked = options.verb == "fetch"
     folders: list[str] = []

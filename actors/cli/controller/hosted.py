@@ -21,9 +21,9 @@ from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.program import resume_collecting
 from cluster_reconciler.actors.control.run_dir.controlled import LAPTOP_RUN_IDS, MIRROR_LOCKS
-from cluster_reconciler.actors.controller import requests
-from cluster_reconciler.actors.controller.host import Mirror
-from cluster_reconciler.actors.controller.link import Stream, in_background
+from cluster_reconciler.actors.ssh_controller import requests
+from cluster_reconciler.actors.ssh_controller.host import MirrorPaths
+from cluster_reconciler.actors.ssh_controller.link import LinkStream, in_background
 
 if TYPE_CHECKING:
     from cluster_reconciler.actors.control.client.run import Run
@@ -37,7 +37,9 @@ class _Standard(io.TextIOBase):
 
     encoding = ""
 
-    def __init__(self, number: int, verb: requests.Verb, stream: Stream, mirror: Mirror) -> None:
+    def __init__(
+        self, number: int, verb: requests.Verb, stream: LinkStream, mirror: MirrorPaths
+    ) -> None:
         self._number, self._stream, self._mirror = number, stream, mirror
         self._is_terminal, self.encoding = verb.terminals[number], verb.encoding
         self._descriptor = None if number else 0
@@ -68,7 +70,7 @@ class _Standard(io.TextIOBase):
         return len(text)
 
 
-def run_verb(verb: requests.Verb, stream: Stream, mirror: Mirror) -> None:
+def run_verb(verb: requests.Verb, stream: LinkStream, mirror: MirrorPaths) -> None:
     """Run a subcommand on the controller host on behalf of the user's machine, and send the output
     and exit code back over `stream`.
 
@@ -114,7 +116,7 @@ def run_verb(verb: requests.Verb, stream: Stream, mirror: Mirror) -> None:
         requests.send(stream, (requests.EXIT, code))
 
 
-def _run(shape: dict[str, Any], mirror: Mirror, options: Options, output: Output) -> int:
+def _run(shape: dict[str, Any], mirror: MirrorPaths, options: Options, output: Output) -> int:
     """Carry out the `run` subcommand on the controller host, after pointing the paths in `shape` at
     the uploaded copies of the user's files.
     """
@@ -177,13 +179,13 @@ def _attached(options: Options, output: Output) -> int:
 def _follow(run: "Run", options: Options, output: Output) -> int:
     """Print the run's output as `logs` does, and then its outcome as `wait` does."""
     from cluster_reconciler.actors.cli.running import command, reporting
-    from cluster_reconciler.actors.cli.up.follower import Follower
+    from cluster_reconciler.actors.cli.up.follower import RunFollower
     from cluster_reconciler.actors.control.api.reports import LogLine
     from cluster_reconciler.actors.control.client.run import connection_of
     from cluster_reconciler.actors.control.run_dir.stored import saved_source
 
     has_no_end = options.logs and not (options.once or run.status(details=False).run.jobs)
-    follower = Follower(run, has_output=options.logs, timeout=options.timeout)
+    follower = RunFollower(run, has_output=options.logs, timeout=options.timeout)
 
     def shows_services() -> bool:
         return has_no_end and not (output.failure or run.has_ended())

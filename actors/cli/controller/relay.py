@@ -12,14 +12,14 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli.output import Output, is_in_background
 from cluster_reconciler.actors.cli.signals import handling
-from cluster_reconciler.actors.controller import requests
-from cluster_reconciler.actors.controller.link import Link, Stream, in_background
+from cluster_reconciler.actors.ssh_controller import requests
+from cluster_reconciler.actors.ssh_controller.link import ControllerLink, LinkStream, in_background
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
 LOOK_S = 0.5
 
 
-def forward(link: Link, verb: requests.Verb, output: Output) -> int:
+def forward(link: ControllerLink, verb: requests.Verb, output: Output) -> int:
     """Run the subcommand on the controller, print its output here, and return its exit code.
 
     The first Ctrl-C is passed on to the controller.  Raises Broken if the connection is lost.
@@ -43,7 +43,7 @@ def forward(link: Link, verb: requests.Verb, output: Output) -> int:
         return _relay(stream, output)
 
 
-def _relay(stream: Stream, output: Output) -> int:
+def _relay(stream: LinkStream, output: Output) -> int:
     has_sent_reader_gone = False
     while True:
         if output.failure and not has_sent_reader_gone:  # The subcommand decides whether to stop.
@@ -65,7 +65,7 @@ def _relay(stream: Stream, output: Output) -> int:
                 in_background(_answer, stream)
 
 
-def _answer(stream: Stream) -> None:
+def _answer(stream: LinkStream) -> None:
     line = b""
     with suppress(OSError):
         line = os.read(0, 1024)

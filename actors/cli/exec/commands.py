@@ -18,7 +18,7 @@ from cluster_reconciler.actors.cli.signals import handling
 from cluster_reconciler.actors.control import PARALLEL
 from cluster_reconciler.actors.control.api.protocol import Members
 from cluster_reconciler.actors.control.api.reports import ErrorReport, ExecReport, ExecResult
-from cluster_reconciler.actors.control.client.exec import ExecSessions, command_of, why_failed
+from cluster_reconciler.actors.control.client.exec import ClientSessions, command_of, why_failed
 from cluster_reconciler.actors.control.client.selection import is_called
 from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import run_folders
@@ -120,7 +120,7 @@ def _is_for_one(name: str, members: Members, options: Options) -> bool:
     return needs_one or first == name
 
 
-def _on_one(sessions: ExecSessions, node: str, options: Options) -> ExecResult:
+def _on_one(sessions: ClientSessions, node: str, options: Options) -> ExecResult:
     reads = options.stdin and not is_in_background(STDIN)
     has_terminal = reads and terminal.is_interactive() if options.tty is None else options.tty
     is_raw = has_terminal and reads and os.isatty(STDIN)
@@ -138,7 +138,7 @@ def _on_one(sessions: ExecSessions, node: str, options: Options) -> ExecResult:
         )
 
 
-def _on_all(sessions: ExecSessions, nodes: Sequence[str], options: Options) -> list[ExecResult]:
+def _on_all(sessions: ClientSessions, nodes: Sequence[str], options: Options) -> list[ExecResult]:
     request = command_of(options.command)
     shared = terminal.SharedInput()
     source = shared if options.stdin and not os.isatty(STDIN) else ()
@@ -189,7 +189,7 @@ def _write(is_error: bool, data: bytes) -> None:
 
 
 @contextmanager
-def _passing_interrupts(sessions: ExecSessions) -> Iterator[None]:
+def _passing_interrupts(sessions: ClientSessions) -> Iterator[None]:
     """During the block, forward the first Ctrl-C to the commands that run in the nodes, and
     disconnect from them on the second.
     """

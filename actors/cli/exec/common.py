@@ -12,11 +12,11 @@ from cluster_reconciler.actors.cli.exit_codes import after_signal
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.signals import handling
 from cluster_reconciler.actors.control.client.connection import Connection
-from cluster_reconciler.actors.control.client.exec import Channel, ExecSessions
+from cluster_reconciler.actors.control.client.exec import ClientSessions, RequestChannel
 from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.system.text import counted
 
-CONNECT_TO_RUN: ContextVar[Callable[[str | None], Channel]] = ContextVar("way")
+CONNECT_TO_RUN: ContextVar[Callable[[str | None], RequestChannel]] = ContextVar("way")
 """The function with which `exec`, `cp` and `port-forward` connect to a run, given its name.  It is
 set only when the run is on a controller host.
 """
@@ -46,13 +46,13 @@ def tidy(verb: Verb) -> Verb:
     return run
 
 
-def exec_sessions_of(run: str | None, timeout: timedelta | None = None) -> ExecSessions:
+def exec_sessions_of(run: str | None, timeout: timedelta | None = None) -> ClientSessions:
     """Return a client for running commands in the nodes of the named run.
 
     If `run` is None, use the current directory's run.  Raises RequestRefused.
     """
     way = CONNECT_TO_RUN.get(lambda name: Connection(find_run(name, results=True), None))
-    return ExecSessions(way(run), timeout)
+    return ClientSessions(way(run), timeout)
 
 
 def print_skipped_nodes(idle: Mapping[str, str], options: Options, output: Output) -> None:

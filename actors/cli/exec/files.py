@@ -18,7 +18,7 @@ from cluster_reconciler.actors.cli.running.reporting import reported
 from cluster_reconciler.actors.control import PARALLEL
 from cluster_reconciler.actors.control.api.reports import CopyReport, CopyResult
 from cluster_reconciler.actors.control.client.exec import (
-    ExecSessions,
+    ClientSessions,
     folder_for,
     in_background,
     refuse_missing,
@@ -121,7 +121,7 @@ def _colon_advice(words: Sequence[str]) -> str:
 
 
 def _copy(
-    sessions: ExecSessions,
+    sessions: ClientSessions,
     source: _CopyPath,
     target: _CopyPath,
     sizes: dict[object, int],

@@ -23,7 +23,7 @@ from cluster_reconciler.actors.cli.formatting import node_lines
 from cluster_reconciler.actors.cli.output import Output, as_json
 from cluster_reconciler.actors.cli.trace import document
 from cluster_reconciler.actors.cli.trace.document import Change, Entry, entry_of
-from cluster_reconciler.actors.cli.trace.summary import Summary
+from cluster_reconciler.actors.cli.trace.summary import TraceStatistics
 from cluster_reconciler.actors.reports.status import NodeStatus
 from cluster_reconciler.actors.system.text import joined_lines
 from cluster_reconciler.actors.trace.format import TraceError, TraceHeader
@@ -93,7 +93,7 @@ def _trace(options: Options, output: Output, cleanup: ExitStack) -> int:
             header, replay = _start_replay(items, quick=True)
             if options.summary:
                 cleanup.close()  # With --follow, a new run replaces the previous summary.
-                summary = cleanup.enter_context(closing(Summary(header, replay)))
+                summary = cleanup.enter_context(closing(TraceStatistics(header, replay)))
             if not (summary and options.json):
                 _show(header, options, output)
             for replayed in replay.run(takewhile(lambda _: output.failure is None, items)):

@@ -57,7 +57,7 @@ FROM facts WHERE operation NOT NULL GROUP BY operation ORDER BY 2 DESC, operatio
 _SLOWEST = "provider", "seconds", "operation", "kind", "node", "attempt", "result"
 
 
-class Summary:
+class TraceStatistics:
     """Computes statistics from a trace, the recording of the messages that a reconciler has
     handled.
     """

@@ -17,7 +17,7 @@ from cluster_reconciler.actors.cli.running.reporting import code_of
 from cluster_reconciler.actors.cli.signals import on_signals
 from cluster_reconciler.actors.cli.up import detached
 from cluster_reconciler.actors.cli.up.consent import agree
-from cluster_reconciler.actors.cli.up.follower import Follower
+from cluster_reconciler.actors.cli.up.follower import RunFollower
 from cluster_reconciler.actors.cli.up.screen import UpScreen, print_results
 from cluster_reconciler.actors.control.api import protocol
 from cluster_reconciler.actors.control.api.costs import warm_text
@@ -28,7 +28,7 @@ from cluster_reconciler.actors.control.client.run import Run
 from cluster_reconciler.actors.control.errors import ControlError, NotReady, RequestRefused
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
-from cluster_reconciler.actors.service.report import Reporter
+from cluster_reconciler.actors.service.report import RunReporter
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading
 from cluster_reconciler.actors.system.text import printable
 
@@ -40,7 +40,7 @@ class AttachedSession:
         self._options, self._output, self._rerun = options, output, rerun
         self._lost: Future[OSError] = Future()
         self._screen = UpScreen(options, output, self._lost.set_result)
-        self._reporter = Reporter(options.file, self._screen)
+        self._reporter = RunReporter(options.file, self._screen)
         self._signals: list[signal.Signals] = []
         self._began, self._code = datetime.now(UTC), exit_codes.DONE
 
@@ -94,7 +94,7 @@ class AttachedSession:
         Raises ControlError.
         """
         has_output = self._screen.shows(EventKind.OUTPUT)
-        follower = Follower(Run(run.folder), has_output=has_output, since=self._began)
+        follower = RunFollower(Run(run.folder), has_output=has_output, since=self._began)
         for item in follower.news(lambda: self._stop_if_due(run)):
             self._screen.event(_as_event(item))
         try:

@@ -15,7 +15,7 @@ from cluster_reconciler.actors.logs.journal import EventReader
 POLL_S = 0.05
 
 
-class Follower:
+class RunFollower:
     """Waits for a run as `wait` does, and meanwhile reads its events and its nodes' output."""
 
     def __init__(

@@ -42,7 +42,7 @@ from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.runtime.errors import ClusterError
 from cluster_reconciler.actors.runtime.event_log import Echoes
 from cluster_reconciler.actors.runtime.subscriptions import is_about_output
-from cluster_reconciler.actors.service.report import Reporter, RunListener, UpReport
+from cluster_reconciler.actors.service.report import RunListener, RunReporter, UpReport
 from cluster_reconciler.actors.service.status_view import summary
 from cluster_reconciler.actors.shapes.faults import Caution, Fault, format_faults
 from cluster_reconciler.actors.shapes.shape_file import Loading
@@ -381,7 +381,7 @@ class UpScreen(RunListener):
             raise output.failure
 
 
-def print_results(status: RunStatus, reporter: Reporter, screen: UpScreen, rerun: str) -> None:
+def print_results(status: RunStatus, reporter: RunReporter, screen: UpScreen, rerun: str) -> None:
     """Print the outcome of the jobs, and any outputs that could not be fetched.
 
     If the run was unsuccessful, also print why, and suggest the command line `rerun` for trying

@@ -49,7 +49,7 @@ class TimeIsUp(NodeError):
     """Raised when a command or file copy on a node is stopped because it exceeded its timeout."""
 
 
-class Channel(Protocol):
+class RequestChannel(Protocol):
     """Carries requests to a run's reconciler, on this machine or on a controller."""
 
     name: str
@@ -64,13 +64,13 @@ class Channel(Protocol):
         """Send a request, and return its answer, which must be a `kind`.  Raises ControlError."""
 
 
-class ExecSessions:
+class ClientSessions:
     """Manages the sessions that one `exec`, copy or port forward opens on nodes.
 
     It is thread-safe.  Methods raise ControlError.
     """
 
-    def __init__(self, run: Channel, timeout: timedelta | None = None) -> None:
+    def __init__(self, run: RequestChannel, timeout: timedelta | None = None) -> None:
         """Start with no sessions.  `timeout` applies to each session separately."""
         self.run, self._timeout = run, timeout
         self._sessions: set[Visit] = set()

@@ -110,7 +110,7 @@ class _Moves:
         self._news = news
         self._answer = answer
         self._began = self._had_room_at = time.monotonic()
-        self._failures = repeated_failures.Failures(only_waits=True)
+        self._failures = repeated_failures.RepeatedFailures(only_waits=True)
         self._hopeless: dict[str | None, str] = {}
         """Maps each node that keeps failing to a message that explains why the client stops waiting
         for it.

@@ -15,7 +15,7 @@ from typing import TypeVar
 import msgspec
 
 from cluster_reconciler.actors.control.api.reports import ErrorReport, Quote
-from cluster_reconciler.actors.control.client import spare
+from cluster_reconciler.actors.control.client import standby
 from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
 from cluster_reconciler.executors.redaction import handed_over
 
@@ -49,7 +49,7 @@ class Launch:
 
     def __init__(self, arguments: Sequence[str]) -> None:
         """Start the reconciler with these options of `up`.  Raises OSError."""
-        if not handed_over.HELD and (forked := spare.take()):
+        if not handed_over.HELD and (forked := standby.take()):
             forked.begin(arguments)
             self._socket = forked.channel
             self.pid = forked.pid

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control.api.reports import RunStatus
 from cluster_reconciler.actors.control.api.stale_jobs import unchecked, with_verdicts_of
 from cluster_reconciler.actors.control.client.connection import Connection
-from cluster_reconciler.actors.control.client.reader import Reader
+from cluster_reconciler.actors.control.client.reader import RunReader
 from cluster_reconciler.actors.control.errors import ControlError, NoAnswer
 from cluster_reconciler.actors.control.run_dir.archive import is_archived
 from cluster_reconciler.actors.control.run_dir.judged import Judged
@@ -17,17 +17,17 @@ LookUp = Callable[[Connection, RunStatus, bool], RunStatus]
 """Adds to a status what has happened while no reconciler ran, given whether details are wanted."""
 
 
-def reader_of(run: Connection, look_up: LookUp | None = None, *, short: bool = False) -> Reader:
+def reader_of(run: Connection, look_up: LookUp | None = None, *, short: bool = False) -> RunReader:
     """Return a reader that asks the run's reconciler, or reads its files if the run has ended.
 
     With `short`, its status may be a `ShortStatus`, which is only good for showing the whole run.
     """
     if is_archived(run.folder):
-        return Reader(saved_source(run.readable()))
-    return Reader(LiveSource(run, look_up, short=short))
+        return RunReader(saved_source(run.readable()))
+    return RunReader(ReconcilerSource(run, look_up, short=short))
 
 
-class LiveSource:
+class ReconcilerSource:
     """Asks a run's reconciler.  While there is none, it reads the run's folder."""
 
     def __init__(self, run: Connection, look_up: LookUp | None, *, short: bool) -> None:

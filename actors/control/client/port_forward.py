@@ -13,8 +13,8 @@ from typing import Self
 from cluster_reconciler.actors.control.api.protocol import disconnect
 from cluster_reconciler.actors.control.client.exec import (
     PIECE_BYTES,
-    Channel,
-    ExecSessions,
+    ClientSessions,
+    RequestChannel,
     feed,
     in_background,
     why_failed,
@@ -39,7 +39,7 @@ class Forward:
 
     def __init__(
         self,
-        run: Channel,
+        run: RequestChannel,
         node: str,
         port: int,
         local_port: int,
@@ -57,7 +57,7 @@ class Forward:
         self.local_host, self.local_port = LOOPBACK, int(self._listener.getsockname()[1])
         self.last_error: str | None = None
         """The reason why the latest connection failed, or None if it did not fail."""
-        self._exec_sessions, self._on_error = ExecSessions(run), on_error
+        self._exec_sessions, self._on_error = ClientSessions(run), on_error
         self._clients: set[socket.socket] = set()
         self._closed, self._error_lock = threading.Event(), threading.Lock()
         self._thread = in_background(self._accept)

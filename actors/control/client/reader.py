@@ -1,7 +1,8 @@
 """Reads a run's status, results, logs and events in the same way from any source.
 
-A source gives the status as it knows it.  `Reader.judged` then adds the verdicts: those of whoever
-keeps the run, or else those that follow from its records.  Every table and view is made from that.
+A source gives the status as it knows it.  `RunReader.judged` then adds the verdicts: those of
+whoever keeps the run, or else those that follow from its records.  Every table and view is made
+from that.
 """
 
 import sys
@@ -34,7 +35,7 @@ _STEPS = {"stage", "destroyed", "diverged", "result"}
 T = TypeVar("T")
 
 
-class Source(Protocol):
+class RunSource(Protocol):
     """Where a run is read from: its reconciler, its folder, its records or a cluster at hand."""
 
     def files(self) -> RunFiles:
@@ -68,10 +69,10 @@ def judged_by_records(files: RunFiles, status: RunStatus) -> Judged:
     return judging.judged(files, status)
 
 
-class Reader:
+class RunReader:
     """Answers the questions about one run.  `Run` documents the arguments."""
 
-    def __init__(self, source: Source) -> None:
+    def __init__(self, source: RunSource) -> None:
         self.source = source
 
     @cached_property

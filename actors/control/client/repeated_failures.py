@@ -13,7 +13,7 @@ TRIES_MAX = 5
 _HAS_MACHINE = {Step.MACHINE_CREATED, Step.MACHINE_REACHABLE}
 
 
-class Failures:
+class RepeatedFailures:
     """Counts how often each node has failed in the same way.  Not thread-safe."""
 
     def __init__(self, *, only_waits: bool = False) -> None:

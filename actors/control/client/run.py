@@ -30,7 +30,7 @@ from cluster_reconciler.actors.control.client import hosts, teardown, waiting
 from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.exec import (
     PIECE_BYTES,
-    ExecSessions,
+    ClientSessions,
     command_of,
     folder_for,
     refuse_missing,
@@ -483,11 +483,11 @@ class Run:
         When a connection fails, `on_error` is called with the reason, on another thread.
         """
         return Forward(
-            self._run, ExecSessions(self._run).only_node(node), port, local_port, on_error
+            self._run, ClientSessions(self._run).only_node(node), port, local_port, on_error
         )
 
-    def _exec_sessions(self, timeout: Span | None) -> ExecSessions:
-        return ExecSessions(self._run, checked_timeout(timeout))
+    def _exec_sessions(self, timeout: Span | None) -> ClientSessions:
+        return ClientSessions(self._run, checked_timeout(timeout))
 
     # -- waiting ----------------------------------------------------------------------------------
 
@@ -557,7 +557,7 @@ def connection_of(run: Run) -> Connection:
 
 
 def _all_copied(
-    sessions: ExecSessions, nodes: Sequence[str], work: Callable[[str], CopyResult], parallel: int
+    sessions: ClientSessions, nodes: Sequence[str], work: Callable[[str], CopyResult], parallel: int
 ) -> list[CopyResult]:
     results = sessions.copy_each(nodes, work, _checked(parallel))
     if errors := [result.error for result in results if result.error]:

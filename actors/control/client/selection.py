@@ -27,7 +27,7 @@ from cluster_reconciler.actors.control.run_dir.archive import (
     is_archived,
     is_superseded,
 )
-from cluster_reconciler.actors.control.run_dir.folder import Origin, RunFolder, run_folders
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder, RunOwner, run_folders
 from cluster_reconciler.actors.control.run_dir.projects import (
     PROJECT_FILES,
     declared_name,
@@ -120,10 +120,10 @@ def local_runs(folders: Sequence[F]) -> list[F]:
             if not _was_started_elsewhere(run, project.parent)
         ]
 
-    def has_project_file(directory: Path) -> Callable[[Origin], bool]:
+    def has_project_file(directory: Path) -> Callable[[RunOwner], bool]:
         return lambda run: any(directory / name in run.files for name in PROJECT_FILES)
 
-    rules: list[Callable[[Origin], bool]] = [
+    rules: list[Callable[[RunOwner], bool]] = [
         lambda run: here / PROJECT_FILE in run.files,
         has_project_file(here),
         lambda run: here in ({file.parent for file in run.files} or run.directories),
@@ -138,7 +138,7 @@ def local_runs(folders: Sequence[F]) -> list[F]:
     return next(filter(None, matches), [])
 
 
-def _was_started_elsewhere(run: Origin, project: Path) -> bool:
+def _was_started_elsewhere(run: RunOwner, project: Path) -> bool:
     """Return whether the run was started from outside the project whose root directory is
     `project`.
 
@@ -191,7 +191,7 @@ def _guests(folders: Sequence[F]) -> list[F]:
     return guests
 
 
-def _was_started_here(run: Origin) -> bool:
+def _was_started_here(run: RunOwner) -> bool:
     """Return whether the run was started in the current directory or anywhere in its project."""
     if not run.directory or run.is_displaced:
         return False
@@ -235,7 +235,7 @@ def may_have_started_here() -> bool:
     return any(_has_unknown_directory(folder.origin()) for folder in run_folders())
 
 
-def _has_unknown_directory(run: Origin) -> bool:
+def _has_unknown_directory(run: RunOwner) -> bool:
     """Return whether the run was started by release 0.2.0, which did not record the working
     directory.
 

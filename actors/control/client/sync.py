@@ -17,7 +17,7 @@ from cluster_reconciler.actors.control.errors import (
     RequestRefused,
 )
 from cluster_reconciler.executors.inside import Read, Sync, Visit, Write
-from cluster_reconciler.executors.node.sync import Copy, Sender, name_of, why
+from cluster_reconciler.executors.node.sync import CopyEnd, Sender, name_of, why
 from cluster_reconciler.executors.node.trees.listing import BadStream, Changed
 from cluster_reconciler.executors.node.trees.stream import BEAT
 
@@ -76,7 +76,7 @@ class NodeCopy:
     ) -> None:
         self._node, self._local, self._progress = node, local, progress
         name = os.fsencode(name_of(local)) if isinstance(request, Write) else b""
-        self._request, self._copy = Sync(request.path, name), Copy(self._take)
+        self._request, self._copy = Sync(request.path, name), CopyEnd(self._take)
         self._sender: Sender | None = None
         self._bytes, self._has_begun = 0, False
 
@@ -146,7 +146,7 @@ class NodeCopy:
 
     def _passed(self, pieces: Iterable[bytes]) -> Iterator[bytes]:
         for piece in pieces:
-            # This is still the file list; `Copy` announces the size of the content.
+            # This is still the file list; `CopyEnd` announces the size of the content.
             if self._copy.unchanged is None:
                 self._take(len(piece))
             self._progress(self._copy.progress.size)

@@ -240,10 +240,10 @@ def wait_after(
     With `leaves_queues` and no `timeout`, do not wait for nodes that are queued at a scheduler such
     as Slurm.  With `until_healthy`, services must also last for their `min_healthy_time`.
     """
-    from cluster_reconciler.actors.control.client.repeated_failures import Failures  # noqa: PLC0415 - slow
+    from cluster_reconciler.actors.control.client.repeated_failures import RepeatedFailures  # noqa: PLC0415 - slow
 
     deadline = time.monotonic() + (default if timeout is None else timeout).total_seconds()
-    failures = Failures(only_waits=True)
+    failures = RepeatedFailures(only_waits=True)
     capacity = _CapacityWarnings(run, timeout)
     trials = Trials(run.progress)
     queued_at = inf

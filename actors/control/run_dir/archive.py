@@ -12,8 +12,8 @@ from zlib import crc32
 
 from cluster_reconciler.actors.control.run_dir.folder import (
     ENDED_RUNS,
-    Origin,
     RunFolder,
+    RunOwner,
     run_folders,
     runs_dir,
 )
@@ -27,7 +27,7 @@ class NamedRun(Protocol):
 
     path: Path
 
-    def origin(self) -> Origin:
+    def origin(self) -> RunOwner:
         """Return the run's name, shape file and project folder."""
 
 

@@ -216,7 +216,7 @@ def _parsed_record(text: bytes) -> object:
     return json.loads(text)
 
 
-class Origin(Struct, frozen=True):
+class RunOwner(Struct, frozen=True):
     """The fields of `run.json` that say which project owns the run.
 
     They can be read even if a newer release wrote the file.
@@ -289,7 +289,7 @@ class Origin(Struct, frozen=True):
 
 
 class _StatusHead(Struct):
-    run: Origin
+    run: RunOwner
 
 
 class _Versioned(Struct):
@@ -370,17 +370,17 @@ class RunFolder:
         record = self._read("run.json", RunRecord)
         return record if record and record.version <= VERSION else None
 
-    def origin(self) -> Origin:
+    def origin(self) -> RunOwner:
         """Read which shape file and directory the run was started from.
 
         The source is `run.json`, or `status.json` if that is damaged.  If neither can be read, all
         fields of the result are empty.
         """
-        origin = self._read("run.json", Origin)
+        origin = self._read("run.json", RunOwner)
         if origin and (origin.own_file or origin.directory):
             return origin
         status = self._read("status.json", _StatusHead)
-        return status.run if status else Origin()
+        return status.run if status else RunOwner()
 
     def why_too_new(self) -> str | None:
         """Return an error message if the run's files are in a newer format than this release

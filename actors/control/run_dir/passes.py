@@ -101,7 +101,7 @@ def obstacle(folder: Path, queue: Queue | None) -> str:
     """Return why the passes of the run in `folder` do not keep it going at present, or ""."""
     if queue and queue.is_blocked:
         return f"the reconciler's {queue.next_pass}"
-    if _unfinished(folder) > 2:  # A pass and its spare may both be running.
+    if _unfinished(folder) > 2:  # A pass and its backup may both be running.
         return (
             f"the reconciler's Slurm jobs keep failing; read {folder / 'pass.log'}, "
             "and check --mem and --time in `reconciler_sbatch`"

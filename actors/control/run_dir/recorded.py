@@ -22,8 +22,8 @@ from cluster_reconciler.actors.control.api.reports import (
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of, sorts_at_ns
 from cluster_reconciler.actors.control.run_dir.folder import (
     ENDED_RUNS,
-    Origin,
     RunFolder,
+    RunOwner,
     run_folders,
 )
 from cluster_reconciler.actors.control.run_dir.projects import declared, project_of
@@ -83,13 +83,13 @@ class RecordedSource:
         self.start = replace(old, jobs=next(same, old).jobs)
         vars(self).pop("_status", None)
 
-    def origin(self) -> Origin:
+    def origin(self) -> RunOwner:
         """Return the run's name, shape file and project folder."""
         run, file = self.start.record, self.start.file
         name = run.run if run.is_named else ""
         # A start whose own lines are damaged has no run id, and may have no file.
         is_command = bool(run.run_id) and not file
-        return Origin(
+        return RunOwner(
             name,
             file,
             file,

@@ -18,7 +18,7 @@ from cluster_reconciler.executors.providers.state_dir import private
 FILE = "status-changes.jsonl"
 
 
-class _Line(Struct, frozen=True):
+class _ChangeLine(Struct, frozen=True):
     base: datetime
     """The time of the `status.json` that this line adds to.  Any other one ignores the line."""
     status: RunStatus
@@ -27,7 +27,7 @@ class _Line(Struct, frozen=True):
 def append(folder: Path, base: datetime, changed: RunStatus) -> None:
     """Add a status with only the changed nodes to the whole one of `base`.  Raises OSError."""
     with open(folder / FILE, "ab", opener=private) as file:
-        file.write(msgspec.json.encode(_Line(base, changed)) + b"\n")
+        file.write(msgspec.json.encode(_ChangeLine(base, changed)) + b"\n")
 
 
 def lines_in(folder: Path) -> list[bytes]:
@@ -42,7 +42,7 @@ def applied(whole: RunStatus, lines: list[bytes]) -> RunStatus:
     latest, changed = whole, {}
     for text in lines:
         with suppress(ValueError, msgspec.DecodeError, RecursionError):  # A kill cuts a line off.
-            if (line := msgspec.json.decode(text, type=_Line)).base == whole.at:
+            if (line := msgspec.json.decode(text, type=_ChangeLine)).base == whole.at:
                 latest = line.status
                 changed.update({node.node: node for node in latest.nodes})
     if latest is whole:

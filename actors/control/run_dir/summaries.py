@@ -363,7 +363,7 @@ def _joined(notes: Iterable[str]) -> str:
 
 
 def _from_records(jobs: _Jobs, files: RunFiles) -> dict[str, Summary]:
-    """Return the recorded numbers that can spare us parsing a job's files, by node name.
+    """Return the recorded numbers that can save us parsing a job's files, by node name.
 
     The job must have succeeded, and neither its outputs nor its `summary` key may have changed.
     """

@@ -19,7 +19,7 @@ from cluster_reconciler.actors.functions.state.fingerprints import (
     GENERATOR,
     Field,
     Fingerprint,
-    Fingerprinter,
+    VariableFingerprinter,
     is_within,
     label_of,
 )
@@ -87,7 +87,7 @@ class ChangeFinder:
     """Compares the variables of one script with fresh imports, which it remembers."""
 
     def __init__(self) -> None:
-        self._fingerprinter = Fingerprinter()
+        self._fingerprinter = VariableFingerprinter()
         self._imports: dict[object, _Fingerprints | str] = {}
         """The result of each fresh import, or why it has failed."""
 

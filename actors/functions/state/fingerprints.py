@@ -47,7 +47,7 @@ class _TolerantHasher(Hasher):
             self._put("unpicklable", type(value).__qualname__.encode())
 
 
-class Fingerprinter:
+class VariableFingerprinter:
     """Describes variables.  It remembers the last digests, which are slow to compute."""
 
     def __init__(self) -> None:
@@ -102,7 +102,7 @@ def label_of(field: Field) -> str:
 
 def fingerprint_of(value: object) -> Fingerprint:
     """Return the fingerprint that a variable with this value has."""
-    return next(Fingerprinter().parts_of({("", ""): value}))[2]
+    return next(VariableFingerprinter().parts_of({("", ""): value}))[2]
 
 
 def is_within(field: Field, owners: Container[Field]) -> bool:

@@ -19,7 +19,11 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, NoReturn
 
-from cluster_reconciler.actors.functions.state.fingerprints import Field, Fingerprint, Fingerprinter
+from cluster_reconciler.actors.functions.state.fingerprints import (
+    Field,
+    Fingerprint,
+    VariableFingerprinter,
+)
 from cluster_reconciler.actors.functions.state.import_guard import ImportGuard
 from cluster_reconciler.actors.functions.state.reach import Place, value_at
 
@@ -125,7 +129,9 @@ def answer(order: dict[str, Any]) -> None:
 
 def _fingerprints(places: Sequence[Place]) -> dict[Field, Fingerprint]:
     variables = {place: value_at(place) for place in places if place[0] in sys.modules}
-    return {field: fingerprint for field, _, fingerprint in Fingerprinter().parts_of(variables)}
+    return {
+        field: fingerprint for field, _, fingerprint in VariableFingerprinter().parts_of(variables)
+    }
 
 
 def _as_before(

@@ -13,7 +13,7 @@ from msgspec import Struct
 from cluster_reconciler.actors.functions.generators import is_generator
 from cluster_reconciler.actors.functions.state.changes import ModuleState
 from cluster_reconciler.actors.functions.state.fingerprints import Field, is_mutable, is_within
-from cluster_reconciler.actors.functions.state.usage import Usage
+from cluster_reconciler.actors.functions.state.usage import VariableUsage
 
 
 class SharedObjects(Struct, frozen=True):
@@ -26,7 +26,10 @@ class SharedObjects(Struct, frozen=True):
 
 
 def shared_objects(
-    parts: Mapping[Field, object], state: ModuleState, usage: Usage, unfollowed: Container[str]
+    parts: Mapping[Field, object],
+    state: ModuleState,
+    usage: VariableUsage,
+    unfollowed: Container[str],
 ) -> SharedObjects:
     """Find the shared objects among these parts of variables.
 

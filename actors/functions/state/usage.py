@@ -52,7 +52,7 @@ class Access(Struct, frozen=True):
         return self.mention.adds_to[:length] == self.mention.path[:length]
 
 
-class Usage:
+class VariableUsage:
     """Answers questions about the accesses of one call's functions."""
 
     def __init__(self, reach: Reach, call: Sequence[Any], whole: Container[int]) -> None:

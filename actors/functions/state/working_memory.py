@@ -40,7 +40,7 @@ from cluster_reconciler.actors.functions.state.mentions import (
     source_of,
 )
 from cluster_reconciler.actors.functions.state.reach import Place
-from cluster_reconciler.actors.functions.state.usage import Access, Usage
+from cluster_reconciler.actors.functions.state.usage import Access, VariableUsage
 from cluster_reconciler.executors.text import some
 
 
@@ -59,7 +59,7 @@ class WorkingMemory(Struct, frozen=True):
 def working_memory(
     state: ModuleState,
     variables: Mapping[Place, object],
-    usage: Usage,
+    usage: VariableUsage,
     modules: Mapping[str, Module],
 ) -> WorkingMemory:
     """Sort the changed variables by the table above."""

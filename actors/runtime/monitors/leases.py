@@ -92,7 +92,7 @@ is not created yet or is being released.
 COLLISION_CHECK_S = 300.0
 
 
-class Verdict(Struct, frozen=True, gc=False):
+class ListingVerdict(Struct, frozen=True, gc=False):
     """The machines that the cluster uses but that are absent from their provider's list."""
 
     missing: tuple[AttemptIdentity, ...]
@@ -121,7 +121,7 @@ class MissingLeases:
         known: Iterable[AttemptIdentity],
         listed: Iterable[AttemptIdentity],
         is_alive: Callable[[AttemptIdentity], bool],
-    ) -> Verdict:
+    ) -> ListingVerdict:
         """Find the machines that have vanished from their provider.
 
         `listed` is what the provider reported when asked at `asked_at`.  `known` is what the
@@ -152,7 +152,7 @@ class MissingLeases:
             lost = [i for i in lost if guard.gives_up(i, asked_at.timestamp())]
         for i in spared & set(lost):  # Spared leases have not been reported yet.
             self._misses[i] = missing[i] = MISSES_MIN
-        return Verdict(
+        return ListingVerdict(
             missing=tuple(
                 i for i in lost if missing[i] == MISSES_MIN or missing[i] % REPORT_EVERY == 0
             ),
@@ -482,10 +482,10 @@ class LeaseCheck:
         time to disappear.  Return False if that cannot be checked before the deadline.
         """
         age, rest = self._clock.now() - ended_at, deadline - monotonic()
-        spare = max(0.0, rest - LAST_LISTING_MIN_S)
-        if rest <= 0 or (self._settle_time - age).total_seconds() > spare:
+        slack = max(0.0, rest - LAST_LISTING_MIN_S)
+        if rest <= 0 or (self._settle_time - age).total_seconds() > slack:
             return False
-        pause = min(spare, (max(self._settle_time, GOING) - age).total_seconds())
+        pause = min(slack, (max(self._settle_time, GOING) - age).total_seconds())
         look_at = monotonic() + pause
         if self._stop.is_set() or not self._finds(lease):
             return False

@@ -120,7 +120,7 @@ class RunLiveFiles:
             elif _is_fetched(node):
                 self._to_tidy[node.attempt] = node
             if self._thread.ident is None:
-                with suppress(RuntimeError):  # The system has no thread to spare now.
+                with suppress(RuntimeError):  # The system has no free thread now.
                     self._thread.start()
 
     def close(self) -> None:

@@ -1,7 +1,7 @@
 """Locks the run at a start, and finds the leases of an earlier process.
 
 Leases that their provider reports as dead are destroyed.  Other leases are destroyed only on
-request.  A run with a state file takes its leases over instead; see `resume.py`.
+request.  A run with a state file takes its leases over instead; see `from_store.py`.
 """
 
 import threading

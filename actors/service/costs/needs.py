@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.prices.estimates import Key, key_of
 from cluster_reconciler.actors.runtime.errors import StartFailed
+from cluster_reconciler.actors.runtime.takeover.from_store import SHORT_TIMEOUT
 from cluster_reconciler.actors.runtime.takeover.leases import begin_call
-from cluster_reconciler.actors.runtime.takeover.resume import SHORT_TIMEOUT
 from cluster_reconciler.actors.store.file import Stored
 from cluster_reconciler.decider import ClusterState, JobResult, Life
 from cluster_reconciler.decider.state import is_live, life_of

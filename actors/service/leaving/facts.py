@@ -8,8 +8,8 @@ from datetime import timedelta
 from cluster_reconciler.actors.reports.events import state_word
 from cluster_reconciler.actors.reports.status import NodeStatus
 from cluster_reconciler.actors.runtime.monitors.spend import ends_after
-from cluster_reconciler.actors.runtime.takeover.resume import finishes_jobs, unattended_of
-from cluster_reconciler.decider.leaving import MachineEnd, Progress, Terms
+from cluster_reconciler.actors.runtime.takeover.from_store import finishes_jobs, unattended_of
+from cluster_reconciler.decider.leaving import MachineEnd, NodeProgress, Terms
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.provider import Provider
@@ -45,7 +45,7 @@ def terms_of(group: RunNodeGroupSpec, provider: Provider, entry: ProviderEntry |
     return Terms(job.is_job, None if has_time else period, end, bool(job.outputs), is_here)
 
 
-def progress_of(nodes: Sequence[NodeStatus]) -> Iterator[tuple[NodeStatus, Progress]]:
+def progress_of(nodes: Sequence[NodeStatus]) -> Iterator[tuple[NodeStatus, NodeProgress]]:
     """Yield each node that has work left or holds an unused machine, with how far it has come."""
     lent = {node.runs_on for node in nodes if not node.result}
     coming = Counter(
@@ -58,17 +58,17 @@ def progress_of(nodes: Sequence[NodeStatus]) -> Iterator[tuple[NodeStatus, Progr
         if node.node in lent or node.result or state == "stopped":
             continue
         if state == "stopping":
-            yield node, Progress.UNWANTED
+            yield node, NodeProgress.UNWANTED
         elif node.is_pool or state == "finishing":
             if node.lease_id is not None:  # Without a machine, nothing is left to collect.
-                yield node, Progress.UNWANTED if node.is_pool else Progress.ENDED
+                yield node, NodeProgress.UNWANTED if node.is_pool else NodeProgress.ENDED
         elif state == "running" or (node.starts_alone and node.wait_kind != WaitKind.NEVER_STARTS):
-            yield node, Progress.BEGUN
+            yield node, NodeProgress.BEGUN
         elif node.wait_kind is WaitKind.POOL:
             coming[node.group] -= 1
-            yield node, Progress.IN_LINE if coming[node.group] < 0 else Progress.STARTING
+            yield node, NodeProgress.IN_LINE if coming[node.group] < 0 else NodeProgress.STARTING
         else:
-            yield node, Progress.IN_LINE if _lacks_room(node) else Progress.STARTING
+            yield node, NodeProgress.IN_LINE if _lacks_room(node) else NodeProgress.STARTING
 
 
 def _lacks_room(node: NodeStatus) -> bool:

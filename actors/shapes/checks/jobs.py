@@ -40,7 +40,7 @@ from cluster_reconciler.messages.matrix import Rows, filled
 from cluster_reconciler.messages.row_files import RowFiles, values_on_node
 
 if TYPE_CHECKING:
-    from cluster_reconciler.executors.copied_files import Differences
+    from cluster_reconciler.executors.copied_files import GitDifferences
 
 DECISIVE = (
     "restart",
@@ -597,7 +597,7 @@ def _search(
     return sorted(links), left_out.copy(), of_git.copy()
 
 
-def _notices_of(differences: "Differences") -> Iterator[str]:
+def _notices_of(differences: "GitDifferences") -> Iterator[str]:
     if differences.ignored:
         named = some([*map(quoted, differences.ignored)], _NAMED_MAX)
         remedy = "to leave them out, list them in this folder's .gitignore"

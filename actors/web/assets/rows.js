@@ -5,7 +5,7 @@ import { h, redraw } from "./dom.js";
 import { go, route } from "./route.js";
 
 const ROW = 34;
-const SPARE = 6;
+const OVERSCAN = 6;
 /** Browsers cannot lay out much taller elements.  The filter reaches the rest. */
 export const MOST_ROWS = 400_000;
 /** Holds the key of a row that may be of another run.  Such a row opens no panel. */
@@ -33,8 +33,8 @@ export function selectRow(nodes, index, { toTop = false } = {}) {
 }
 
 export function inView(nodes) {
-  const count = Math.min(150, Math.ceil(innerHeight / ROW)) + 2 * SPARE;
-  const first = Math.max(0, Math.min(Math.floor(top / ROW) - SPARE, nodes.length - count));
+  const count = Math.min(150, Math.ceil(innerHeight / ROW)) + 2 * OVERSCAN;
+  const first = Math.max(0, Math.min(Math.floor(top / ROW) - OVERSCAN, nodes.length - count));
   return { first, shown: nodes.slice(first, first + count) };
 }
 

@@ -19,7 +19,7 @@ from binascii import a2b_base64
 from contextlib import nullcontext, suppress
 from functools import partial
 
-from cluster_reconciler.executors.node.agent.bulk import Peer, serve_bulk
+from cluster_reconciler.executors.node.agent.bulk import BulkPeer, serve_bulk
 from cluster_reconciler.executors.node.agent.send import send_outputs, small_outputs
 from cluster_reconciler.executors.node.agent.send_checkpoints import send_checkpoints
 from cluster_reconciler.executors.node.agent.stored_start import (
@@ -47,7 +47,7 @@ from cluster_reconciler.executors.node.files import (
     strays,
 )
 from cluster_reconciler.executors.node.gpus.ledger import Ledger, uuids_in
-from cluster_reconciler.executors.node.keeper.connections import BACKLOG, Connection
+from cluster_reconciler.executors.node.keeper.connections import BACKLOG, LineConnection
 from cluster_reconciler.executors.node.keeper.gang import ALL_AT_START
 from cluster_reconciler.executors.node.keeper.life import (
     STATE_FILE,
@@ -85,7 +85,7 @@ from cluster_reconciler.executors.node.shared_directories import (
     recorded_ends,
     survey,
 )
-from cluster_reconciler.executors.node.spoiled import Guard, deflated, inflated, prepare_restore
+from cluster_reconciler.executors.node.spoiled import FileGuard, deflated, inflated, prepare_restore
 from cluster_reconciler.executors.node.sync import in_node, serve
 from cluster_reconciler.executors.node.task_directories import begin_turn, machine_of
 from cluster_reconciler.executors.node.trees.delivery import INPUTS, delivered
@@ -126,11 +126,11 @@ class Agent:
 
     def __init__(self) -> None:
         self._loop = Loop()
-        self._reconciler = Connection(self._loop, os.dup(0), os.dup(1), self._carry_out)
+        self._reconciler = LineConnection(self._loop, os.dup(0), os.dup(1), self._carry_out)
         self._reconciler.line_max = LINE_BYTES_MAX
         self._directories = NodeDirectories(None)
         self._gpus, self._presence = Ledger(), Presence()
-        self._keepers: dict[str, Connection] = {}
+        self._keepers: dict[str, LineConnection] = {}
         self._finishing: set[str] = set()
         """The names of the nodes whose jobs may run to their end without a reconciler.
 
@@ -138,11 +138,11 @@ class Agent:
         hang-up.  With a finite timeout, a supervisor (keeper) from an earlier release would stop
         any job that has no time limit.
         """
-        self._awaited: dict[Connection, Message] = {}
+        self._awaited: dict[LineConnection, Message] = {}
         """The requests that wait for a message from another process (a keeper or a child of the
         agent), keyed by the connection to that process.
         """
-        self._idle_worker: Connection | None = None
+        self._idle_worker: LineConnection | None = None
         self._caches = Caches()
         self._after_hang_up: float | None = None
         self._directories_stay = 0.0
@@ -521,7 +521,7 @@ class Agent:
         """Return the paths of the sent files that the node needs again."""
         folder = self._directories.folder(request["name"])
         work = self._directories.work(request["name"])
-        guard = Guard(**inflated(request["guard"]))
+        guard = FileGuard(**inflated(request["guard"]))
         return {"paths": deflated(prepare_restore(folder, work, guard))}
 
     def on_check_workdir(self, request: Message) -> None:
@@ -739,7 +739,7 @@ class Agent:
         Uploads get a shorter idle timeout, because a stalled upload blocks its own retry.
         """
 
-        def work(peer: Peer) -> None:
+        def work(peer: BulkPeer) -> None:
             os.chdir(workdir_of(os.path.dirname(request["work"])) or request["work"])
             path = in_node(bytes.fromhex(request["path"]), request["home"])
             serve(path, request, peer.pieces(), peer.send_section)
@@ -808,7 +808,7 @@ class Agent:
         await_ends(pids)
         self._directories.stop(name, seconds, has_term=has_term)
 
-    def _carry_out(self, _connection: Connection, request: Message) -> None:
+    def _carry_out(self, _connection: LineConnection, request: Message) -> None:
         if time.monotonic() > self._pinged_at + self._reconciler.silence / 10:
             self._pinged_at = time.monotonic()
             self._send_to_keepers({"t": "ping"})
@@ -828,19 +828,21 @@ class Agent:
             if name not in but:
                 keeper.send(encoded(message))
 
-    def _connect(self, end: int, handle: Callable[[Connection, Message], None]) -> Connection:
-        connection = Connection(self._loop, end, end, handle)
+    def _connect(
+        self, end: int, handle: Callable[[LineConnection, Message], None]
+    ) -> LineConnection:
+        connection = LineConnection(self._loop, end, end, handle)
         connection.silence, connection.line_max = NEVER, LINE_BYTES_MAX
         return connection
 
-    def _relay(self, name: str, descriptor: int, key: str) -> Connection:
+    def _relay(self, name: str, descriptor: int, key: str) -> LineConnection:
         """Forward the messages of a node's supervisor (keeper) from `descriptor` to the reconciler.
 
         Each message is tagged with `key`, which identifies this start of the command, so that a
         late message is not attributed to the next start.
         """
 
-        def pass_on(keeper: Connection, report: Message) -> None:
+        def pass_on(keeper: LineConnection, report: Message) -> None:
             self._answer(self._awaited.pop(keeper, None), {})
             self._reconciler.send(encoded({"node": name, "key": key, **report}))
 
@@ -856,7 +858,7 @@ class Agent:
             close_inherited()
             os.write(1, encoded(work() or {}))
 
-        def done(connection: Connection, answer: Message) -> None:
+        def done(connection: LineConnection, answer: Message) -> None:
             self._answer(self._awaited.pop(connection, None), answer)
 
         self._awaited[self._connect(fork(child)[1], done)] = request
@@ -870,7 +872,7 @@ class Agent:
                 for next_request in map(json.loads, lines):
                     os.write(1, encoded(getattr(self, f"do_{next_request['t']}")(next_request)))
 
-        def done(worker: Connection, answer: Message) -> None:
+        def done(worker: LineConnection, answer: Message) -> None:
             self._answer(self._awaited.pop(worker, None), answer)
             if self._idle_worker is None and "error" not in answer:  # A worker exits on error.
                 self._idle_worker = worker

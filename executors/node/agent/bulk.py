@@ -22,18 +22,18 @@ and `FAILED` precedes an error message on standard error.
 """
 
 
-def serve_bulk(request: dict[str, Any], work: Callable[[Peer], object]) -> NoReturn:
+def serve_bulk(request: dict[str, Any], work: Callable[[BulkPeer], object]) -> NoReturn:
     """Run the transfer function `work`, report any error to the other end, and exit the process."""
     gc.disable()  # Collections would walk the list of files again and again, and find nothing.
     try:
-        work(Peer(request["silence"]))
+        work(BulkPeer(request["silence"]))
     except (OSError, ImportError, RecursionError, BadStream) as error:
         line = " ".join(str(error).splitlines())
         os.write(2, f"\n{FAILED}{line}\n".encode("utf-8", "replace"))
     os._exit(0)
 
 
-class Peer:
+class BulkPeer:
     """The node's end of a connection that carries one large file transfer, over non-blocking
     standard input and output.
 

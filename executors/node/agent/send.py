@@ -23,8 +23,8 @@ from cluster_reconciler.executors.node.keeper.logs import encoded
 from cluster_reconciler.executors.node.machine import read_record
 from cluster_reconciler.executors.node.trees.listing import TooLarge, packed
 from cluster_reconciler.executors.node.trees.stream import (
-    Progress,
-    Reader,
+    SectionReader,
+    TransferProgress,
     content,
     digests,
     naming,
@@ -36,7 +36,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any, Callable, Iterable, Iterator
 
-    from cluster_reconciler.executors.node.agent.bulk import Peer
+    from cluster_reconciler.executors.node.agent.bulk import BulkPeer
     from cluster_reconciler.executors.node.files import Outputs
     from cluster_reconciler.executors.node.trees.listing import Entry, Tree
 
@@ -48,7 +48,7 @@ At 1 Mbit/s, they block the main connection for less than two seconds.
 """
 
 
-def send_outputs(folder: str, work: str, request: dict[str, Any], peer: Peer) -> None:
+def send_outputs(folder: str, work: str, request: dict[str, Any], peer: BulkPeer) -> None:
     """List the requested outputs and send them to `peer`.  Raises OSError and BadStream."""
     listed_at, outputs = time.time(), outputs_to_fetch(folder, work, request["paths"])
     about, tree = _about(folder, work, request, outputs), outputs.tree(as_it_is=request["as_it_is"])
@@ -78,7 +78,7 @@ def small_outputs(folder: str, work: str, request: dict[str, Any]) -> dict[str, 
         return {}
     tree = outputs.tree(as_it_is=request["as_it_is"])
     head = _head(_about(folder, work, request, outputs), outputs, listed_at)
-    stream = b"".join([*head, *content(tree, all_of(tree.entries), Progress())])
+    stream = b"".join([*head, *content(tree, all_of(tree.entries), TransferProgress())])
     return {"stream": base64.b64encode(stream).decode()}
 
 
@@ -112,7 +112,7 @@ def _head(about: dict[str, Any], outputs: Outputs, listed_at: float) -> Iterator
 
 
 def send_tree(
-    peer: Peer,
+    peer: BulkPeer,
     request: dict[str, Any],
     about: dict[str, Any],
     outputs: Outputs,
@@ -138,13 +138,13 @@ def send_tree(
             go_on()
             peer.write(block)
 
-    reader = Reader(peer.pieces())
+    reader = SectionReader(peer.pieces())
     write(_head(about, outputs, listed_at))
     if request["compares"]:
         write(digests(tree, wanted_in(reader.section(), tree.entries)))
     wanted = wanted_in(reader.section(), tree.entries)
     prepare(wanted)
-    write(content(tree, wanted, Progress()))
+    write(content(tree, wanted, TransferProgress()))
 
 
 def _recent(tree: Tree, listed_ns: int) -> Iterator[int]:

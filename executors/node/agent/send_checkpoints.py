@@ -22,15 +22,15 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any, Callable, Iterable
 
-    from cluster_reconciler.executors.node.agent.bulk import Peer
+    from cluster_reconciler.executors.node.agent.bulk import BulkPeer
     from cluster_reconciler.executors.node.files import Outputs
 
 WHOLE = b"whole"
-SPARE_DESCRIPTORS, ROOM_S = 64, 0.5
+RESERVED_DESCRIPTORS, ROOM_S = 64, 0.5
 
 
 def send_checkpoints(
-    folder: str, work: str, request: dict[str, Any], runs: Callable[[], bool], peer: Peer
+    folder: str, work: str, request: dict[str, Any], runs: Callable[[], bool], peer: BulkPeer
 ) -> None:
     """Wait until the node's command has finished writing its checkpoint files, then send them to
     `peer`.
@@ -87,7 +87,7 @@ class _OpenCheckpoints:
         open_files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         with suppress(OSError, ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (open_files_max, open_files_max))
-        open_files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0] - SPARE_DESCRIPTORS
+        open_files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0] - RESERVED_DESCRIPTORS
         for entry in (entry for entry in outputs.entries if entry.size):
             path, version = outputs.sources[entry.key]
             # A rename or a removal changes the ctime.

@@ -24,13 +24,18 @@ from cluster_reconciler.executors.node.trees.delivery import (
 )
 from cluster_reconciler.executors.node.trees.listing import BadStream, Source, unpacked
 from cluster_reconciler.executors.node.trees.shared_code import SharedCode
-from cluster_reconciler.executors.node.trees.stream import END, Progress, Reader, plain
+from cluster_reconciler.executors.node.trees.stream import (
+    END,
+    SectionReader,
+    TransferProgress,
+    plain,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any, Callable, Iterable
 
-    from cluster_reconciler.executors.node.agent.bulk import Peer
+    from cluster_reconciler.executors.node.agent.bulk import BulkPeer
     from cluster_reconciler.executors.node.directories import NodeDirectories
     from cluster_reconciler.executors.node.trees.listing import Entry
     from cluster_reconciler.executors.node.trees.stream import Receiver
@@ -55,7 +60,7 @@ class Upload:
 
     def __init__(self, directories: NodeDirectories, request: dict[str, Any]) -> None:
         self._directories, self._request = directories, request
-        self._progress = Progress()
+        self._progress = TransferProgress()
         self._making = ""
         self._is_receiving = False
 
@@ -73,7 +78,7 @@ class Upload:
             return {"wanted": base64.b64encode(b"".join(answer)).decode()}
         return {}
 
-    def take_from(self, peer: Peer) -> None:
+    def take_from(self, peer: BulkPeer) -> None:
         """Receive the upload from `peer`, and send progress reports until all files are
         delivered."""
         start_new_thread(self._report_progress, (peer,))
@@ -87,7 +92,7 @@ class Upload:
         cache_folder = (
             cache_of(self._directories, shared) if shared else os.path.join(folder, INCOMING)
         )
-        reader = Reader(pieces)
+        reader = SectionReader(pieces)
         entries = unpacked(reader.section())
         with self._directories.in_use(name), locked(cache_folder):
             run = self._request.get("shared_code")
@@ -111,7 +116,9 @@ class Upload:
             if not shared:
                 empty(cache_folder)
 
-    def _receive(self, receiver: Receiver, reader: Reader, write: Callable[[bytes], None]) -> None:
+    def _receive(
+        self, receiver: Receiver, reader: SectionReader, write: Callable[[bytes], None]
+    ) -> None:
         """Ask the sender for the files that are not yet on this machine, and receive them.
 
         This is a separate method so that `receiver` is freed before the files are copied to the
@@ -124,7 +131,7 @@ class Upload:
         for error in receiver.failed.values():
             raise error
 
-    def _report_progress(self, peer: Peer) -> None:
+    def _report_progress(self, peer: BulkPeer) -> None:
         """Keep telling the uploader, `peer`, that the upload is advancing.  This loops until the
         connection fails, and sends a "." after each interval in which data was received or written.
 

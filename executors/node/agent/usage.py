@@ -34,7 +34,7 @@ _PSS = rb"(?m)^Pss:\s+(\d+) kB"
 _DRIVERS = "/dev/nvidiactl", "/dev/kfd"
 
 
-class _Process(NamedTuple):
+class _ProcessUsage(NamedTuple):
     parent: int
     ticks: int
     ticks_of_ended: int
@@ -129,7 +129,7 @@ def _of_processes(keepers: Mapping[str, int | None]) -> dict[str, Message]:
     return usage
 
 
-def _all_processes() -> dict[int, _Process]:
+def _all_processes() -> dict[int, _ProcessUsage]:
     processes, page = {}, os.sysconf("SC_PAGE_SIZE")
     for name in filter(str.isdecimal, os.listdir("/proc") if os.path.isdir("/proc") else ()):
         with suppress(OSError, IndexError):  # It has just ended.
@@ -142,7 +142,7 @@ def _all_processes() -> dict[int, _Process]:
             resident, started = int(fields[21]) * page, int(fields[19])
             runs = fields[0] == b"R"
             loses = bool(int(fields[30]) >> (signal.SIGCHLD - 1) & 1)
-            processes[int(name)] = _Process(
+            processes[int(name)] = _ProcessUsage(
                 int(fields[1]), ticks, ended, resident, started, runs, loses
             )
     return processes

@@ -146,7 +146,7 @@ class _Writer:
         self.write()
 
 
-class _Program:
+class _RelayedProgram:
     def __init__(
         self, loop: asyncio.AbstractEventLoop, up: _Writer, number: int, data: bytes
     ) -> None:
@@ -222,8 +222,8 @@ class Relay:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop, self._up = loop, _Writer(loop, open(1, "wb", 0))  # noqa: SIM115
-        self._programs: dict[int, _Program] = {}
-        self._running: set[_Program] = set()
+        self._programs: dict[int, _RelayedProgram] = {}
+        self._running: set[_RelayedProgram] = set()
         self._unread, self._same_input = bytearray(), b""
         self._silence = loop.call_later(SILENCE_S, loop.stop)
         loop.add_signal_handler(signal.SIGCHLD, self._collect)
@@ -279,7 +279,7 @@ class Relay:
 
     def _start(self, number: int, data: bytes) -> None:
         try:
-            self._programs[number] = _Program(self._loop, self._up, number, data)
+            self._programs[number] = _RelayedProgram(self._loop, self._up, number, data)
         except OSError as error:
             self._up.write(framed(number, Frame.START, str(error.errno).encode()))
         else:

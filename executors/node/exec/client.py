@@ -23,7 +23,7 @@ frame to the client.
 """
 
 
-class Order(TypedDict, total=False):
+class ExecOrder(TypedDict, total=False):
     """A request to run a command, copy files or connect to a port on a node.  It contains secrets,
     so it is never written to disk.
     """

@@ -25,7 +25,7 @@ from functools import partial
 from typing import Callable, NoReturn
 
 from cluster_reconciler.executors.node.containment import Processes
-from cluster_reconciler.executors.node.exec.client import Client, Order
+from cluster_reconciler.executors.node.exec.client import Client, ExecOrder
 from cluster_reconciler.executors.node.exec.records import EXEC_VARIABLE, ExecLock
 from cluster_reconciler.executors.node.frames import DATA_BYTES_MAX, LOOK_S, NODE_ENDED, SIZE, Kind
 from cluster_reconciler.executors.node.loop import Loop
@@ -49,7 +49,7 @@ than its pipes can hold, so only background processes are cut off.
 END_OF_FILE = b"\x04"
 
 
-def run(order: Order, client: Client) -> int:
+def run(order: ExecOrder, client: Client) -> int:
     """Run the requested command, connect its streams to the client, and return its exit code.
 
     Raises OSError, and Ended if the node ends or the client disconnects.
@@ -172,7 +172,7 @@ def _enter_namespaces(keeper: int) -> None:
 
 class _Reaper:
     def __init__(
-        self, order: Order, streams: list[int], pipes: list[int], exec_process: socket.socket
+        self, order: ExecOrder, streams: list[int], pipes: list[int], exec_process: socket.socket
     ) -> None:
         """Start the `exec` command that `order` describes, with `streams` as its stdin, stdout and
         stderr.
@@ -237,7 +237,7 @@ class _Reaper:
                 self._loop.forget(pipe)
 
 
-def _become(order: Order, streams: list[int], key: str) -> NoReturn:
+def _become(order: ExecOrder, streams: list[int], key: str) -> NoReturn:
     os.setsid()
     for number, descriptor in enumerate(streams):
         os.dup2(descriptor, number)
@@ -262,7 +262,7 @@ def _become(order: Order, streams: list[int], key: str) -> NoReturn:
         os._exit(127 if isinstance(error, FileNotFoundError) else 126)
 
 
-def _environment(order: Order) -> dict[str, str]:
+def _environment(order: ExecOrder) -> dict[str, str]:
     login = {}
     if order.get("is_remote"):
         from cluster_reconciler.executors.node.directories import RECORD_FILE  # noqa: PLC0415

@@ -1,8 +1,8 @@
 """The exec process, which serves one `exec`, `cp` or connection of `port-forward`.
 
 It runs beside the keeper and tells it nothing.  So it cannot disturb the node, and it works between
-two lives and with keepers of any release.  Its standard input is a socket, which brings the `Order`
-as DATA and END, and then belongs to the client; see `node/frames.py`.  TERM ends it.
+two lives and with keepers of any release.  Its standard input is a socket, which brings the
+`ExecOrder` as DATA and END, and then belongs to the client; see `node/frames.py`.  TERM ends it.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import threading
 from contextlib import suppress
 from typing import Iterable, NoReturn
 
-from cluster_reconciler.executors.node.exec.client import Client, Ended, Order
+from cluster_reconciler.executors.node.exec.client import Client, Ended, ExecOrder
 from cluster_reconciler.executors.node.frames import (
     DATA_BYTES_MAX,
     NODE_ENDED,
@@ -34,7 +34,7 @@ def main() -> NoReturn:
         signal.signal(signal.SIGTERM, client.end)
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
         try:
-            order: Order = marshal.loads(b"".join(client.input()))  # noqa: S302 - from our provider
+            order: ExecOrder = marshal.loads(b"".join(client.input()))  # noqa: S302 - from our provider
             client.send(Kind.EXIT, bytes([_serve(order, client)]))
         except (OSError, ImportError, RuntimeError, ValueError) as error:
             client.fail(str(error))
@@ -44,7 +44,7 @@ def main() -> NoReturn:
         os._exit(0)
 
 
-def _serve(order: Order, client: Client) -> int:
+def _serve(order: ExecOrder, client: Client) -> int:
     """Carry out an `exec`, `cp` or `port-forward` request, and return its exit code.
 
     The imports are local, because each kind of request is shipped with only the modules it needs.

@@ -22,7 +22,7 @@ from collections import deque
 from contextlib import suppress
 
 from cluster_reconciler.executors.node.exec.records import END_S
-from cluster_reconciler.executors.node.keeper.connections import Connection
+from cluster_reconciler.executors.node.keeper.connections import LineConnection
 from cluster_reconciler.executors.node.keeper.main import fork
 from cluster_reconciler.executors.node.loop import NEVER, Loop
 from cluster_reconciler.executors.node.machine import close_inherited
@@ -68,7 +68,7 @@ class Tunnels:
     """
 
     def __init__(
-        self, loop: Loop, reconciler: Connection, answer: Callable[[Message, Message], None]
+        self, loop: Loop, reconciler: LineConnection, answer: Callable[[Message, Message], None]
     ) -> None:
         self._loop, self._reconciler, self._answer = loop, reconciler, answer
         self._open: dict[str, _Tunnel] = {}

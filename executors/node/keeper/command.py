@@ -16,7 +16,7 @@ from cluster_reconciler.executors.node.containment import Processes
 from cluster_reconciler.executors.node.keeper.presence import Presence
 from cluster_reconciler.executors.node.keeper.streams import (
     ESCAPE,
-    Lines,
+    LineSplitter,
     Mask,
     Pipe,
     as_terminal_shows,
@@ -101,7 +101,7 @@ class Shell:
 class Command:
     """A shell command that was started for a node, with its exit code and last lines of output."""
 
-    def __init__(self, shell: Shell, line: str, stdout: Lines, stderr: Lines) -> None:
+    def __init__(self, shell: Shell, line: str, stdout: LineSplitter, stderr: LineSplitter) -> None:
         """Start the command.  Raises OSError if no process can be created."""
         self.code: int | None = None
         """The exit code, or None while the command runs.  A negative code is the signal that killed

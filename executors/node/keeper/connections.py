@@ -14,7 +14,7 @@ from contextlib import suppress
 from cluster_reconciler.executors.node.keeper.logs import encoded, report_of
 from cluster_reconciler.executors.node.keeper.recent_output import (
     COST_A_SECOND,
-    Allowance,
+    OutputAllowance,
     Piece,
     RecentOutput,
 )
@@ -64,11 +64,11 @@ def wake_on_input(descriptor: int) -> None:
             fcntl.fcntl(descriptor, fcntl.F_SETFL, flags | os.O_ASYNC)
 
 
-class Connection:
+class LineConnection:
     """A non-blocking connection that exchanges lines of JSON."""
 
     def __init__(
-        self, loop: Loop, reads: int, writes: int, handle: Callable[[Connection, Any], None]
+        self, loop: Loop, reads: int, writes: int, handle: Callable[[LineConnection, Any], None]
     ) -> None:
         self.is_open = True
         self.silence = HELLO_S
@@ -204,14 +204,14 @@ class Attachment:
         self.alone_since = NEVER
         """The time since which no reconciler has been attached, or `NEVER` while one is."""
         self._loop, self._output, self._state = loop, output, state
-        self._attached: Connection | None = None
+        self._attached: LineConnection | None = None
         self._owner, self._epoch = "", 0
         self._position = 0
         self._is_job = is_job
         self._spool = SpoolReader(os.curdir)
         self._owes_state = self._listens = False
-        self._steady = Allowance(SPOOL_COST if is_job else BURST_COST)
-        self._peak = Allowance(COST_A_SECOND, BURST_SPEED * COST_A_SECOND)
+        self._steady = OutputAllowance(SPOOL_COST if is_job else BURST_COST)
+        self._peak = OutputAllowance(COST_A_SECOND, BURST_SPEED * COST_A_SECOND)
         self._is_flooded = False
         """Whether the command prints too fast: lines were dropped unsent, and the reconciler has
         not caught up since.
@@ -223,11 +223,11 @@ class Attachment:
         """Return the seconds for which the node keeps running with no reconciler attached."""
         return NEVER if self.hold > 0 else self.orphan_after
 
-    def connect(self, reads: int, writes: int) -> Connection:
+    def connect(self, reads: int, writes: int) -> LineConnection:
         """Return a connection that reads a reconciler's requests from the file descriptor `reads`,
         and replies on `writes`.
         """
-        return Connection(self._loop, reads, writes, self._handle)
+        return LineConnection(self._loop, reads, writes, self._handle)
 
     def listen(self) -> None:
         """Open the socket through which a later reconciler can connect.  Do nothing if the node
@@ -316,7 +316,7 @@ class Attachment:
             position = piece.end
         return b"".join(reports)
 
-    def _handle(self, connection: Connection, message: Any) -> None:  # noqa: ANN401 - it is JSON
+    def _handle(self, connection: LineConnection, message: Any) -> None:  # noqa: ANN401 - it is JSON
         if message["t"] == "stop":
             self.asked_to_stop = True
         elif connection is not self._attached:
@@ -330,7 +330,7 @@ class Attachment:
         elif message["t"] == "beat":
             connection.beat(float(message["seconds"]))
 
-    def _attach(self, connection: Connection, hello: Hello) -> None:
+    def _attach(self, connection: LineConnection, hello: Hello) -> None:
         owner = str(hello["owner"])
         epoch = int(hello["epoch"])
         position = int(hello["position"])
@@ -391,14 +391,14 @@ class Attachment:
         piece = self._output.next_piece(self._position)
         return piece is not None and (self._is_flooded or piece.begin > self._position)
 
-    def _send_all(self, connection: Connection) -> None:
+    def _send_all(self, connection: LineConnection) -> None:
         """Send all unsent output that is in memory, ignoring the rate limits."""
         while connection.is_open:
             piece = self._output.next_piece(self._position)
             if not self._send_piece(connection, piece, time.monotonic()):
                 return
 
-    def _send_piece(self, connection: Connection, piece: Piece | None, now: float) -> bool:
+    def _send_piece(self, connection: LineConnection, piece: Piece | None, now: float) -> bool:
         """Send the output lines in `piece` to the reconciler, and count them against the rate
         limits.  Return False if `piece` is None.
         """

@@ -165,7 +165,7 @@ class _Forks:
             os.write(connection, ANSWER.pack(-(error.errno or errno.EINVAL)))
             os._exit(1)
         os.write(connection, ANSWER.pack(0))
-        from cluster_reconciler.executors.node.keeper.spare import keep_in_turn  # noqa: PLC0415
+        from cluster_reconciler.executors.node.keeper.next_task import keep_in_turn  # noqa: PLC0415
 
         keep_in_turn(self._mark, self._io_priority)
 

@@ -52,7 +52,7 @@ def add_gang_hosts(spec: Spec) -> None:
     env.update({name: text for name, text in known.items() if "" in env.get(name, "").split(",")})
 
 
-class Gang:
+class GangCoordinator:
     """Coordinates nodes that must start and fail together, through files on a shared disk.  Each
     node uses it to wait for the others, and to notice if one has failed.
     """

@@ -20,7 +20,7 @@ from cluster_reconciler.executors.node.keeper.command import (
     Shell,
 )
 from cluster_reconciler.executors.node.keeper.connections import Attachment
-from cluster_reconciler.executors.node.keeper.gang import Gang
+from cluster_reconciler.executors.node.keeper.gang import GangCoordinator
 from cluster_reconciler.executors.node.keeper.life import (
     STATE_FILE,
     UNREAD_FILE,
@@ -51,7 +51,12 @@ from cluster_reconciler.executors.node.keeper.steps import (
     is_srun,
     signal_tasks,
 )
-from cluster_reconciler.executors.node.keeper.streams import DRAINED_MAX, Lines, Mask, Tail
+from cluster_reconciler.executors.node.keeper.streams import (
+    DRAINED_MAX,
+    FileTail,
+    LineSplitter,
+    Mask,
+)
 from cluster_reconciler.executors.node.keeper.swarm_client import SwarmClient
 from cluster_reconciler.executors.node.keeper.timer import extend, note_job
 from cluster_reconciler.executors.node.keeper.used_software import UsedSoftware, expect_changes
@@ -155,7 +160,11 @@ class Keeper:
         self._wall_time = WallTime(folder, self._put_off_stop)
         if spec.get("may_expire"):
             loop.ticks.append(self._wall_time.tick)
-        self._gang = Gang(folder, spec["gang"], spec["life"]["number"]) if "gang" in spec else None
+        self._gang = (
+            GangCoordinator(folder, spec["gang"], spec["life"]["number"])
+            if "gang" in spec
+            else None
+        )
         self._awaits_gang: bool | None = None
         if self._gang is not None:
             loop.ticks.append(self._gang.tick)
@@ -186,7 +195,7 @@ class Keeper:
         self._build_took = 0.0
         self._software: UsedSoftware | None = None
         self._before_stop: Command | None = None
-        self._outputs: list[Command | Tail] = []
+        self._outputs: list[Command | FileTail] = []
         self._swarm: SwarmClient | None = None
 
     def live(self) -> None:
@@ -307,7 +316,7 @@ class Keeper:
             replace_file(SET_UP_FILE, setup["digest"].encode())
             time.sleep(FILE_TICK_S)
 
-    def _await_gang(self, gang: Gang) -> None:
+    def _await_gang(self, gang: GangCoordinator) -> None:
         """Wait until all nodes that must start together (the gang) have finished their setup.
 
         Otherwise this node's command might time out while it waits for a slower node.
@@ -356,7 +365,9 @@ class Keeper:
             for name in names:
                 path = os.path.join(self._shell.directory, self._at_home(name))
                 lines = self._logs.source(stream)
-                tail = Tail(self._loop, path, lines, from_end=not self._is_first, drained_max=limit)
+                tail = FileTail(
+                    self._loop, path, lines, from_end=not self._is_first, drained_max=limit
+                )
                 self._outputs.append(tail)
                 self._awaited(lines)  # Only now: an earlier life's text makes no node ready.
         if "environment" in self._spec and self._may_end and not self._spec.get("is_setup"):
@@ -567,7 +578,7 @@ class Keeper:
 
     # -- helpers ----------------------------------------------------------------------------------
 
-    def _run(self, line: str, source: Callable[[str], Lines]) -> Command:
+    def _run(self, line: str, source: Callable[[str], LineSplitter]) -> Command:
         self._wait(lambda: True, 0.0)  # A node that has to end starts nothing more.
         try:
             command = Command(self._shell, line, *map(source, STREAMS))
@@ -581,7 +592,7 @@ class Keeper:
         home = self._shell.env.get("HOME")
         return home + name[1:] if home and name.startswith("~/") else os.path.expanduser(name)
 
-    def _awaited(self, lines: Lines) -> Lines:
+    def _awaited(self, lines: LineSplitter) -> LineSplitter:
         if self._readiness is not None:
             self._readiness.read(lines)
         return lines

@@ -130,7 +130,7 @@ def end_of(folder: str) -> End | None:
 
 
 def unread_output(folder: str, position: int = 0) -> Iterator[dict[str, Any]]:
-    """Yield the saved output of the node's latest command as `Output` messages, from line
+    """Yield the saved output of the node's latest command as `OutputLines` messages, from line
     `position` on.
 
     Forward these messages before reporting the command's end.

@@ -13,14 +13,14 @@ from functools import partial
 
 from cluster_reconciler.executors.node.keeper.recent_output import REDRAWN, Piece, RecentOutput
 from cluster_reconciler.executors.node.keeper.spool import Spool
-from cluster_reconciler.executors.node.keeper.streams import Lines, Mask
+from cluster_reconciler.executors.node.keeper.streams import LineSplitter, Mask
 from cluster_reconciler.executors.node.machine import opened, read_file
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Callable
 
-    from cluster_reconciler.executors.node.protocol import Output
+    from cluster_reconciler.executors.node.protocol import OutputLines
 
 STREAMS = ("stdout", "stderr")
 KEEPER_LOG = "keeper.log"
@@ -38,7 +38,7 @@ def encoded(report: object) -> bytes:
     return json.dumps(report).encode() + b"\n"
 
 
-def report_of(piece: Piece) -> Output:
+def report_of(piece: Piece) -> OutputLines:
     """Build the message that carries these lines of a node's output to the reconciler."""
     return {
         "t": "output",
@@ -89,7 +89,7 @@ class Logs:
                 self._counts = os.open(COUNTS_FILE, flags, 0o600) if self._continues else None
             self._save_counts()
 
-    def _add(self, stream: str, source: Lines, text: str) -> None:
+    def _add(self, stream: str, source: LineSplitter, text: str) -> None:
         self.make_files()
         piece = self.recent.add(stream, text + REDRAWN if source.is_redrawn else text)
         self._save_counts()
@@ -107,11 +107,11 @@ class Logs:
             with suppress(OSError):
                 os.pwrite(self._counts, b"%20d %20d\n" % tuple(self.recent.counts.values()), 0)
 
-    def source(self, stream: str) -> Lines:
+    def source(self, stream: str) -> LineSplitter:
         """Return a new line splitter that logs the bytes fed to it as the node's "stdout" or
         "stderr", according to `stream`.
         """
-        lines = Lines(self._mask)
+        lines = LineSplitter(self._mask)
         lines.masked.append(self._files[stream].write)
         lines.whole += [partial(self._add, stream, lines), *self.readers]
         return lines

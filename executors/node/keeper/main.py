@@ -106,7 +106,9 @@ class ThisProcess:
         except BaseException:
             self._processes.kill()
             if self._has_released_stdio:
-                with suppress(OSError):  # A spare gets no log until it has something to write.
+                with suppress(
+                    OSError
+                ):  # A reused keeper gets no log until it has something to write.
                     _redirect(KEEPER_LOG, 2)
             raise
         if self._parent is not None and os.getppid() == self._first_pid:

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from cluster_reconciler.executors.node.keeper.command import Command, Shell
 from cluster_reconciler.executors.node.keeper.http_check import fault_in_child
-from cluster_reconciler.executors.node.keeper.streams import ESCAPE, Lines
+from cluster_reconciler.executors.node.keeper.streams import ESCAPE, LineSplitter
 from cluster_reconciler.executors.node.machine import LEASE_VARIABLE, is_locked, names_in, read_file
 from cluster_reconciler.executors.node.reasons import (
     check_failed,
@@ -124,7 +124,7 @@ class Readiness:
         advice = OWN_PORTS if is_replica else "choose another port"
         return f"port {port} is taken by node {node} on the same machine; {advice}"
 
-    def read(self, lines: Lines) -> None:
+    def read(self, lines: LineSplitter) -> None:
         """Start watching the output stream `lines` for the text that signals that the node is
         ready.  That text is the user's `ready.output` setting.
         """
@@ -201,7 +201,9 @@ class Readiness:
     def _run(self, seconds: float) -> str | None:
         shell = self._shell
         try:
-            check = Command(shell, self._ready["command"], Lines(shell.mask), Lines(shell.mask))
+            check = Command(
+                shell, self._ready["command"], LineSplitter(shell.mask), LineSplitter(shell.mask)
+            )
         except OSError as error:
             return f"`ready.command` cannot be started: {error.strerror}"
         try:

@@ -129,7 +129,7 @@ class RecentOutput:
         return min(candidates).after(position) if candidates else None
 
 
-class Allowance:
+class OutputAllowance:
     """Limits the rate at which a node's output is sent, with a token bucket.  A large send may
     overdraw the bucket, which delays the next send.
     """

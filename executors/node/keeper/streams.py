@@ -95,7 +95,7 @@ class Mask:
         return self(data[:cut]), data[cut:]
 
 
-class Lines:
+class LineSplitter:
     """Splits the output of one pipe or file into lines, redacts secrets, and passes the lines to
     callbacks.
     """
@@ -221,7 +221,7 @@ class Lines:
 class Pipe:
     """Feeds a command's output from a pipe to a line splitter as it arrives, without blocking."""
 
-    def __init__(self, loop: Loop, descriptor: int, lines: Lines) -> None:
+    def __init__(self, loop: Loop, descriptor: int, lines: LineSplitter) -> None:
         self._loop = loop
         self._descriptor: int | None = descriptor
         self._lines = lines
@@ -261,7 +261,7 @@ class Pipe:
             self._descriptor = None
 
 
-class Tail:
+class FileTail:
     """Follows a growing file, like `tail -F`.  The file may be missing at first, truncated or
     replaced.
     """
@@ -270,7 +270,7 @@ class Tail:
         self,
         loop: Loop,
         path: str,
-        lines: Lines,
+        lines: LineSplitter,
         *,
         from_end: bool = False,
         drained_max: int = DRAINED_MAX,

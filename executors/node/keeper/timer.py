@@ -4,11 +4,11 @@ The timer is the shell script of `providers/remote/machines/timer_script.py`.  I
 looks at `ORDERS` each second.  That file is in memory and is overwritten in place, so neither a
 full disk nor a login without root stops a renewal.  It has one line:
 
-    END LIMIT SPARE SPARE:LIMIT:END
+    END LIMIT MARGIN MARGIN:LIMIT:END
 
 The machine ends at END, which is never moved beyond LIMIT.  Both count from the boot, so clock
-adjustments have no effect.  SPARE is the minimum time left after a reboot.  The values are repeated
-so that a partly written line can be detected.
+adjustments have no effect.  MARGIN is the minimum time left after a reboot.  The values are
+repeated so that a partly written line can be detected.
 
 A timer that can stop its machine also makes `OWED`, on the disk.  While that has a number, the
 machine holds a job's result: it stops at END and keeps its disk, and END is at most so many seconds
@@ -53,18 +53,18 @@ def find_timer(last: int | None) -> int | None:
     return next(filter(_is_timer, pids), None)
 
 
-def renew(seconds: float, limit: float | None, spare: float) -> None:
+def renew(seconds: float, limit: float | None, margin: float) -> None:
     """Set the rented machine to destroy itself `seconds` from now.  Raises OSError.
 
     Args:
         limit: the hard deadline, in seconds from now, up to which a running job may postpone that.
             None means no deadline.
-        spare: the minimum seconds between a reboot and the self-destruction.
+        margin: the minimum seconds between a reboot and the self-destruction.
     """
     with _orders() as orders:
         now = _uptime()
         latest = NO_LIMIT if limit is None else int(min(now + limit, NO_LIMIT))
-        _write(orders, math.ceil(now + min(seconds, _wait())), latest, math.ceil(spare))
+        _write(orders, math.ceil(now + min(seconds, _wait())), latest, math.ceil(margin))
 
 
 def extend(seconds: float, *, needs_limit: bool = False) -> float:
@@ -78,11 +78,11 @@ def extend(seconds: float, *, needs_limit: bool = False) -> float:
     """
     with suppress(OSError, ValueError), _orders() as orders:
         *numbers, check = os.read(orders, LINE_BYTES).split()
-        end, latest, spare = map(int, numbers)
+        end, latest, margin = map(int, numbers)
         if check == b":".join(reversed(numbers)) and not (needs_limit and latest == NO_LIMIT):
             now = _uptime()
             wanted = min(max(end, now + seconds), now + _wait())
-            _write(orders, math.ceil(wanted), latest, spare)
+            _write(orders, math.ceil(wanted), latest, margin)
             return latest - now
     return math.inf
 
@@ -149,8 +149,8 @@ def _orders() -> Iterator[int]:
         yield descriptor
 
 
-def _write(orders: int, end: int, latest: int, spare: int) -> None:
-    _put(orders, min(end, latest), latest, spare)
+def _write(orders: int, end: int, latest: int, margin: int) -> None:
+    _put(orders, min(end, latest), latest, margin)
 
 
 def _put(file: int, first: int, second: int, third: int) -> None:

@@ -27,7 +27,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Collection, Iterator, Sequence
 
-    from cluster_reconciler.executors.node.trees.stream import Progress
+    from cluster_reconciler.executors.node.trees.stream import TransferProgress
 
 BYTES_MAX = 200 * 10**9
 """The maximum size of a machine's upload cache.  The cache is also limited to half of the disk
@@ -75,7 +75,7 @@ class Cache:
             empty(folder)
             os.mkdir(self._files, 0o700)
 
-    def receiver(self, progress: Progress) -> Receiver:
+    def receiver(self, progress: TransferProgress) -> Receiver:
         """Return a `Receiver` for the files that the cache lacks, after evicting the least recently
         used files to make room.
         """

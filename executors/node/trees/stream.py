@@ -112,7 +112,7 @@ class _Compressor:
         self._bytes = 0.98 * self._bytes + size
 
 
-class Reader:
+class SectionReader:
     """Parses the bytes of a file transfer into sections, each a series of blocks up to an end
     marker.
 
@@ -220,7 +220,7 @@ def digests(tree: Tree, indexes: Iterable[int], read: Read = content_of) -> Iter
     yield END
 
 
-class Progress:
+class TransferProgress:
     """Counts the files and bytes transferred so far, and the totals that have to be transferred.
 
     The holes of sparse files count as bytes.  Any thread may read the counters.
@@ -242,7 +242,7 @@ class Progress:
 
 
 def content(
-    tree: Tree, wanted: dict[int, int], progress: Progress, read: Read = content_of
+    tree: Tree, wanted: dict[int, int], progress: TransferProgress, read: Read = content_of
 ) -> Iterator[bytes]:
     """Encode the content of the `wanted` files of `tree` for sending.
 
@@ -256,7 +256,7 @@ def content(
 
 
 def _records_of(
-    tree: Tree, wanted: dict[int, int], progress: Progress, read: Read
+    tree: Tree, wanted: dict[int, int], progress: TransferProgress, read: Read
 ) -> Iterator[_ContentRecord]:
     for index, position in wanted.items():
         entry, kind, reason, at = tree.entries[index], _DATA, b"", position
@@ -293,7 +293,7 @@ class Receiver:
         self,
         folder: str,
         entries: Sequence[Entry],
-        progress: Progress,
+        progress: TransferProgress,
         stored: Callable[[Entry], Entry] = lambda entry: entry,
         *,
         is_synced: bool = True,
@@ -351,7 +351,7 @@ class Receiver:
         """
 
         def records() -> Iterator[_ContentRecord]:
-            for record in _records_of(tree, self.wanted, Progress(), content_of):
+            for record in _records_of(tree, self.wanted, TransferProgress(), content_of):
                 go_on()
                 yield record
 

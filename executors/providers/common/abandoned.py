@@ -17,7 +17,7 @@ import msgspec
 
 from cluster_reconciler.executors.node.keeper.logs import replace_file
 from cluster_reconciler.executors.node.trust import make_private
-from cluster_reconciler.executors.outages import GivenUp, Login
+from cluster_reconciler.executors.outages import GivenUp, HostLogin
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.ownership import NODE, RUN
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
@@ -32,7 +32,7 @@ class Abandoned(set[str]):
     cleanup.
     """
 
-    def __init__(self, login: Login) -> None:
+    def __init__(self, login: HostLogin) -> None:
         super().__init__()
         self._login = login
         self._stored: list[GivenUp] = []

@@ -43,7 +43,7 @@ class Base(Struct, frozen=True):
     """
 
 
-class Sender(Protocol):
+class DownloadSender(Protocol):
     """The remote end of a download, which can be asked for the hashes of its files."""
 
     def digests(self, indexes: Sequence[int]) -> Iterable[bytes]:
@@ -83,7 +83,7 @@ class FileReuse:
         self._top, self._room = os.path.realpath(base.folder), Room()
         self._linked: set[int] = set()
 
-    def take(self, sender: Sender, count: Callable[[int], None]) -> None:
+    def take(self, sender: DownloadSender, count: Callable[[int], None]) -> None:
         """Find the files of this download that already exist locally, and link or copy them into
         the download's temporary folder.
 

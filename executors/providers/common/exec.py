@@ -8,7 +8,7 @@ import shlex
 from msgspec import Struct
 
 from cluster_reconciler.executors.inside import Connect, Read, Request, Run, Sync, Write
-from cluster_reconciler.executors.node.exec.client import Order
+from cluster_reconciler.executors.node.exec.client import ExecOrder
 from cluster_reconciler.executors.node.frames import SIZE, Kind, framed
 from cluster_reconciler.executors.node.machine import path_prelude
 from cluster_reconciler.executors.node.protocol import Spec
@@ -85,7 +85,7 @@ def check(request: Request | Sync) -> None:
 
 
 def first_bytes(
-    request: Request | Sync, setting: Setting, where: Order, *, compiled: bool
+    request: Request | Sync, setting: Setting, where: ExecOrder, *, compiled: bool
 ) -> bytes:
     """Build the input that makes a Python interpreter on a node carry out `request`, such as
     running a command or reading a file.  The input is a helper program followed by the encoded
@@ -95,7 +95,7 @@ def first_bytes(
     such as the node's folder.  Raises OSError or ProviderError.
     """
     check(request)
-    order: Order
+    order: ExecOrder
     match request:
         case Connect(port):
             order = {"t": "connect", "port": port}

@@ -191,7 +191,7 @@ def fork_server_program(*, compiled: bool) -> bytes:
     """Return the code of the server that forks a supervisor for each local node, packed for Python
     to run from standard input.
     """
-    return _packed((*MODULES, "keeper.spare", "keeper.fork_server"), compiled=compiled)
+    return _packed((*MODULES, "keeper.next_task", "keeper.fork_server"), compiled=compiled)
 
 
 @cache

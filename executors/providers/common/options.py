@@ -55,7 +55,7 @@ def ignored(options: Mapping[str, str], opt_in: tuple[str, ...]) -> set[str]:
     return {*opt_in} & options.keys() - {*options.get(ENABLE, "").split()}
 
 
-class Options(Struct, frozen=True):
+class ProviderOptions(Struct, frozen=True):
     """The base class for a provider's decoded `shape.options`, with one field for each option.
 
     A field's default decides whether it is read as a list of words, a boolean or a string.
@@ -78,7 +78,7 @@ class Options(Struct, frozen=True):
         return cls(**values)
 
 
-class RemoteOptions(Options, frozen=True):
+class RemoteOptions(ProviderOptions, frozen=True):
     """The group options that every provider of remote machines supports, including SSH hosts."""
 
     opt_in = OF_REMOTE

@@ -43,8 +43,8 @@ from cluster_reconciler.executors.node.trees.listing import (
 )
 from cluster_reconciler.executors.node.trees.stream import (
     CHECK_BYTES,
-    Progress,
     Receiver,
+    TransferProgress,
     check_room,
 )
 from cluster_reconciler.executors.node.trees.tar import TarStream, entry_of
@@ -52,8 +52,8 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common import staging
 from cluster_reconciler.executors.providers.common.base_folder import (
     Base,
+    DownloadSender,
     FileReuse,
-    Sender,
     base_of,
 )
 from cluster_reconciler.executors.providers.common.folder_digest import digest_of_folder
@@ -98,7 +98,7 @@ class Transfer:
         """The indexes of the files that changed just before they were listed.  Their timestamps may
         not reveal a further write, so the next transfer must compare their content.
         """
-        self.progress = Progress()
+        self.progress = TransferProgress()
         self.trouble: str | None = None
         """A message that the provider may set while the download has a temporary problem.  The
         download continues, but `Fetches.poll` raises a ProviderError with this message.
@@ -222,7 +222,7 @@ class Transfer:
         unreadable: Mapping[str, str],
         large: Mapping[str, int],
         at_hand: Mapping[str, str] | None = None,
-        sender: Sender | None = None,
+        sender: DownloadSender | None = None,
     ) -> Iterator[Receiver | None]:
         """Download the node's output files `entries`.  The `with` block must feed their data to the
         yielded `Receiver`, which is None if `entries` is empty.

@@ -13,7 +13,7 @@ import msgspec
 
 from cluster_reconciler.executors.node.trust import make_private
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.run_lock import RunLock, lock_run
+from cluster_reconciler.executors.providers.run_lock import RunFileLock, lock_run
 from cluster_reconciler.executors.providers.state_dir import default_state_dir, user_text
 from cluster_reconciler.messages import AttemptIdentity, LogicalNodeId, NodeAttemptId, RunId
 
@@ -82,7 +82,7 @@ class Ownership:
             {identity.run_id for identity in map(self.identity, tagged) if identity is not None}
         )
 
-    def lock_run(self, run_id: RunId) -> RunLock:
+    def lock_run(self, run_id: RunId) -> RunFileLock:
         """Lock the run against this user's other processes.  Raises RunHeld or ProviderError."""
         try:
             make_private(self._locks)

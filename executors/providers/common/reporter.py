@@ -18,7 +18,7 @@ from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.keeper.life import unread_output
 from cluster_reconciler.executors.node.protocol import End as KeepersEnd
 from cluster_reconciler.executors.node.protocol import State
-from cluster_reconciler.executors.node.trees.stream import Progress
+from cluster_reconciler.executors.node.trees.stream import TransferProgress
 from cluster_reconciler.executors.provider import GAP_NUMBER, BootstrapContext, Stream, Wait
 from cluster_reconciler.executors.text import printable, shortened
 from cluster_reconciler.messages import (
@@ -47,7 +47,7 @@ STOPPED_EARLIER = "an earlier reconciler has stopped it"
 BUILD_LINE_MAX = 100
 
 
-class End(Struct, frozen=True):
+class UnaskedEnd(Struct, frozen=True):
     """The reason why a node ended although nobody asked it to stop."""
 
     reason: str
@@ -76,7 +76,7 @@ class Reporter:
         """
         self.context = context
         self.life = life
-        self.end: End | None = None
+        self.end: UnaskedEnd | None = None
         self.life_end: LifeEnd | None = None
         """How the command ended, such as its exit code and run time.  This is set, along with
         `end`, only if the machine is kept for another start.
@@ -116,7 +116,7 @@ class Reporter:
         if the node's end is already recorded.
         """
         if self.end is None:
-            self.end = End(self._located(reason), exit_code)
+            self.end = UnaskedEnd(self._located(reason), exit_code)
             self._report_end()
 
     def end_life(self, end: LifeEnd) -> None:
@@ -125,7 +125,7 @@ class Reporter:
         """
         if self.end is None:
             self.life_end = replace(end, reason=self._located(end.reason))
-            self.end = End(self.life_end.reason, end.exit_code)
+            self.end = UnaskedEnd(self.life_end.reason, end.exit_code)
             self._report_end()
 
     def vanish(self, reason: str) -> None:
@@ -264,7 +264,7 @@ def _software(packed: str) -> Software | None:
     return None
 
 
-def end_in(state: Mapping[str, Any]) -> End | None:
+def end_in(state: Mapping[str, Any]) -> UnaskedEnd | None:
     """Return why the node is ending according to its reported `state`, or None if it is neither
     stopping nor ended.
     """
@@ -273,7 +273,7 @@ def end_in(state: Mapping[str, Any]) -> End | None:
     reason = state.get("reason") or STOPPED_EARLIER
     code = state.get("code")
     # A command that the keeper has stopped has a code too.  Only the reason tells the two apart.
-    return End(reason, shell_code(code) if is_own_exit(reason) else None)
+    return UnaskedEnd(reason, shell_code(code) if is_own_exit(reason) else None)
 
 
 def build_wait(state: Mapping[str, Any], what: str = "its Python environment") -> Wait | None:
@@ -288,7 +288,7 @@ def build_wait(state: Mapping[str, Any], what: str = "its Python environment") -
     return Wait(what, state["builds_for"], kind=WaitKind.OTHER, lasted=lasted)
 
 
-def copy_text(title: str, destination: str, done: Progress) -> str:
+def copy_text(title: str, destination: str, done: TransferProgress) -> str:
     """Describe an upload and its progress, for the status of a node that is waiting for it."""
     text = f"the copy of {title} to {destination}"
     if done.size_total >= 1e6:

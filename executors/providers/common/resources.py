@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from cluster_reconciler.executors.patterns import lazy_pattern
-from cluster_reconciler.executors.providers.common.options import Options
+from cluster_reconciler.executors.providers.common.options import ProviderOptions
 from cluster_reconciler.executors.providers.gpus.key import ONLY_ONE, parse_gpu, parse_gpus
 
 _SIZE = lazy_pattern(r"(\d{1,15}(?:\.\d+)?) ?(?:([kmgt])i?)?b?", re.ASCII)
@@ -65,7 +65,7 @@ class Resources(NamedTuple):
     gpus: int
 
 
-class ResourceOptions(Options, frozen=True):
+class ResourceOptions(ProviderOptions, frozen=True):
     """The resource options in `shape.options` that all schedulers support."""
 
     cpus: str = ""

@@ -7,13 +7,13 @@ from threading import Event
 from cluster_reconciler.executors.code import inputs_tree
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.named_inputs import above
-from cluster_reconciler.executors.node.spoiled import Guard
+from cluster_reconciler.executors.node.spoiled import FileGuard
 from cluster_reconciler.executors.node.trees.listing import Tree
 from cluster_reconciler.executors.text import quoted, some
 from cluster_reconciler.messages import BootstrapSessionSpec, LifeSpec
 
 
-def guard_of(start: BootstrapSessionSpec) -> Guard | None:
+def guard_of(start: BootstrapSessionSpec) -> FileGuard | None:
     """Return the guard of a job's own files, or None if it has none.
 
     `inputs` are not guarded: they belong to the machine, and on this one they are the originals.
@@ -27,7 +27,7 @@ def guard_of(start: BootstrapSessionSpec) -> Guard | None:
     if not tops:
         return None
     follows_setup = bool(job.setup) and not job.reuse  # A pool's setup sees no task's files.
-    return Guard(tops, job.outputs, is_setup=life.is_setup, follows_setup=follows_setup)
+    return FileGuard(tops, job.outputs, is_setup=life.is_setup, follows_setup=follows_setup)
 
 
 def warn_of_restore(start: BootstrapSessionSpec, paths: Collection[str]) -> None:

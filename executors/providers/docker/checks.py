@@ -5,7 +5,12 @@ import os
 from collections.abc import Iterator, Mapping
 from http.client import HTTPException
 
-from cluster_reconciler.executors.providers.docker.engine.api import Engine, Json, Refused, Version
+from cluster_reconciler.executors.providers.docker.engine.api import (
+    Engine,
+    EngineRefused,
+    EngineVersion,
+    Json,
+)
 from cluster_reconciler.executors.providers.docker.engine.configuration import login_headers
 from cluster_reconciler.executors.providers.docker.engine.connection import ANSWER_S
 from cluster_reconciler.executors.providers.docker.engine.host_config import (
@@ -55,7 +60,7 @@ def _image(engine: Engine, image: str, architecture: str) -> Finding:
     try:
         with engine.stream(f"GET /distribution/{image}/json", _REGISTRY_S, headers) as response:
             platforms = json.load(response).get("Platforms") or ()
-    except (Refused, OSError, HTTPException, ValueError) as error:
+    except (EngineRefused, OSError, HTTPException, ValueError) as error:
         if (advice := advice_for(str(error), image)) == CHECK_THE_NAME:
             advice = no_login or advice
             return Finding("image", "error", f"{image} cannot be pulled: {error}", advice)
@@ -68,7 +73,7 @@ def _image(engine: Engine, image: str, architecture: str) -> Finding:
     return Finding("image", "ok", f"{image} is in its registry, and is pulled at the first start")
 
 
-def _gpus(engine: Engine, groups: str, version: Version) -> Finding:
+def _gpus(engine: Engine, groups: str, version: EngineVersion) -> Finding:
     """Check whether Docker or Podman can give GPUs to containers.  `groups` names the groups that
     need them, for the message.
 

@@ -25,10 +25,10 @@ from cluster_reconciler.executors.node.keeper.streams import READ_BYTES
 from cluster_reconciler.executors.providers.docker.engine.api import (
     WORK_S,
     Engine,
+    EngineRefused,
     Frames,
     Json,
-    NoAnswer,
-    Refused,
+    NoEngineAnswer,
     answer,
     send,
     start_exec,
@@ -39,7 +39,7 @@ PIECE_BYTES = 256 * 1024
 _DONE = b"\0done"
 
 
-class Note(Struct, frozen=True):
+class DiskNote(Struct, frozen=True):
     """The content, modification time and age of a small state file that was read from a
     container.
     """
@@ -52,7 +52,7 @@ class Note(Struct, frozen=True):
 
 class Disk:
     """Accesses one container's files through the engine.  It is thread-safe, and its methods raise
-    NoAnswer or Refused.
+    NoEngineAnswer or EngineRefused.
     """
 
     def __init__(self, engine: Engine, container: Json) -> None:
@@ -85,7 +85,7 @@ class Disk:
         try:
             with self.get(path, "HEAD") as response:
                 return _stat_of(response) if response else None
-        except Refused:  # An answer to HEAD has no text that tells why.
+        except EngineRefused:  # An answer to HEAD has no text that tells why.
             with self.get(path) as response:
                 return _stat_of(response) if response else None
 
@@ -100,7 +100,7 @@ class Disk:
             try:
                 with _broken_as_no_answer():
                     response = send(connection, request, None, WORK_S)
-            except Refused as refused:
+            except EngineRefused as refused:
                 if refused.status != 404 and "not a directory" not in str(refused):
                     raise
                 yield None
@@ -108,7 +108,7 @@ class Disk:
             with response:
                 yield response
 
-    def note(self, name: str) -> Note | None:
+    def note(self, name: str) -> DiskNote | None:
         """Read the file `name` from the container's persistent state folder (`KEPT`), or return
         None if it is missing.
         """
@@ -120,7 +120,7 @@ class Disk:
                 file = tar.extractfile(tar.getmembers()[0])
                 data = file.read() if file else b""
             changed = datetime.fromisoformat(_stat_of(response)["mtime"]).timestamp()
-            return Note(data, changed, max(0.0, _engine_time(response, asked) - changed))
+            return DiskNote(data, changed, max(0.0, _engine_time(response, asked) - changed))
 
     def keep(self, notes: Mapping[str, bytes]) -> None:
         """Write these files, given by name, to the container's persistent state folder (`KEPT`).
@@ -204,7 +204,7 @@ def entry(name: str, mode: int, kind: bytes = tarfile.REGTYPE) -> tarfile.TarInf
 
 
 def pieces_of(response: HTTPResponse) -> Iterator[bytes]:
-    """Yield the body of a response in pieces.  Raises NoAnswer if the connection breaks."""
+    """Yield the body of a response in pieces.  Raises NoEngineAnswer if the connection breaks."""
     with _broken_as_no_answer():
         while data := response.read(PIECE_BYTES):
             yield data
@@ -234,4 +234,4 @@ def _broken_as_no_answer() -> Iterator[None]:
     try:
         yield
     except (OSError, HTTPException, tarfile.TarError) as error:
-        raise NoAnswer(f"the connection to the Docker engine broke: {error}") from error
+        raise NoEngineAnswer(f"the connection to the Docker engine broke: {error}") from error

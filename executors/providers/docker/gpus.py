@@ -21,7 +21,7 @@ from cluster_reconciler.executors.node.gpus.records import Claim, Survey
 from cluster_reconciler.executors.provider import BootstrapContext, ProviderError
 from cluster_reconciler.executors.providers.docker import containers
 from cluster_reconciler.executors.providers.docker.engine import host_config
-from cluster_reconciler.executors.providers.docker.engine.api import Engine, Json, Refused
+from cluster_reconciler.executors.providers.docker.engine.api import Engine, EngineRefused, Json
 from cluster_reconciler.executors.providers.docker.engine.connection import ANSWER_S
 from cluster_reconciler.executors.providers.docker.leases import Leases
 from cluster_reconciler.executors.providers.gpus.choice import needs_gpu, new_holder, variables
@@ -141,7 +141,7 @@ class EngineSite(ThisMachine):
             try:
                 with self._probing:
                     answer = self._run(query)
-            except Refused as refused:
+            except EngineRefused as refused:
                 why = containers.why_refused(str(refused))
                 raise ProviderError(f"nvidia-smi cannot be run: {why}", needs_user=True) from None
             self._answers[query] = monotonic() + ANSWERS_S, answer
@@ -190,7 +190,7 @@ class EngineSite(ThisMachine):
         """
         until = monotonic() + ANSWERS_S
         with suppress(ProviderError):
-            with suppress(Refused):
+            with suppress(EngineRefused):
                 self._engine.call(f"DELETE /containers/{name}?force=1&v=1", seconds=ANSWER_S)
             while self._engine.inspect(name) is not None and monotonic() < until:
                 sleep(0.02)

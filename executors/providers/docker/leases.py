@@ -23,7 +23,12 @@ from cluster_reconciler.executors.providers.common.ownership import DIGEST, OWNE
 from cluster_reconciler.executors.providers.docker import containers
 from cluster_reconciler.executors.providers.docker.disk import Disk
 from cluster_reconciler.executors.providers.docker.engine import host_config
-from cluster_reconciler.executors.providers.docker.engine.api import Engine, Json, NoAnswer, Refused
+from cluster_reconciler.executors.providers.docker.engine.api import (
+    Engine,
+    EngineRefused,
+    Json,
+    NoEngineAnswer,
+)
 from cluster_reconciler.executors.providers.docker.engine.pull import Pull
 from cluster_reconciler.executors.providers.docker.scripts import home, lives
 from cluster_reconciler.executors.providers.docker.supervisor import record
@@ -141,9 +146,9 @@ class Leases:
         try:
             self._make(identity, request)
             return LeaseCreated(self.facts(identity), self.start(identity))
-        except NoAnswer as error:
+        except NoEngineAnswer as error:
             raise ProviderError(str(error), Disposition.AMBIGUOUS) from error
-        except Refused as refused:
+        except EngineRefused as refused:
             outcome = Disposition.AMBIGUOUS
             with suppress(ProviderError):
                 outcome = Disposition.DEFINITE if self.remove(identity) else outcome
@@ -175,7 +180,7 @@ class Leases:
             request = containers.with_folder(request, engine)
             host_config.check_sources(request, engine)
             made = engine.call(f"POST /containers/create?name={name}", request)
-        except Refused as refused:
+        except EngineRefused as refused:
             # The name may be taken by an earlier request of ours, which may still be at work.
             if engine.inspect(name) is None:
                 if refused.status == 409:
@@ -228,7 +233,7 @@ class Leases:
             return container
         try:
             self.engine.call(f"POST /containers/{container['Id']}/start")
-        except Refused as refused:
+        except EngineRefused as refused:
             raise ProviderError(containers.why_refused(str(refused)), if_refused) from refused
         return self.engine.inspect(container["Id"]) or container
 
@@ -251,7 +256,7 @@ class Leases:
         """Remove the attempt's container.  Return False if its removal is still in progress."""
         try:
             self.engine.call(f"DELETE /containers/{self.ownership.name(identity)}?force=1&v=1")
-        except Refused as refused:
+        except EngineRefused as refused:
             if refused.status not in {404, 409}:  # 409: it is being removed.
                 raise
             return refused.status == 404

@@ -29,7 +29,7 @@ from cluster_reconciler.executors.providers.common.ownership import DIGEST, Owne
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.docker import checks, containers
 from cluster_reconciler.executors.providers.docker.disk import Disk
-from cluster_reconciler.executors.providers.docker.engine.api import Engine, Json, Refused
+from cluster_reconciler.executors.providers.docker.engine.api import Engine, EngineRefused, Json
 from cluster_reconciler.executors.providers.docker.engine.configuration import locate
 from cluster_reconciler.executors.providers.docker.engine.host_config import with_gpus
 from cluster_reconciler.executors.providers.docker.gpus import DockerGpus
@@ -39,7 +39,7 @@ from cluster_reconciler.executors.providers.docker.supervisor import record
 from cluster_reconciler.executors.providers.docker.supervisor.exec import ExecSessions
 from cluster_reconciler.executors.providers.docker.supervisor.live import ContainerSource
 from cluster_reconciler.executors.providers.docker.supervisor.outputs import (
-    Outputs,
+    OutputFetches,
     declares_nothing,
     is_glob,
     left_behind,
@@ -49,7 +49,7 @@ from cluster_reconciler.executors.providers.docker.supervisor.watches import Wat
 from cluster_reconciler.executors.providers.docker.usage import ContainerUsage
 from cluster_reconciler.executors.providers.extras import require
 from cluster_reconciler.executors.providers.gpus.choice import needs_gpu
-from cluster_reconciler.executors.providers.run_lock import RunLock
+from cluster_reconciler.executors.providers.run_lock import RunFileLock
 from cluster_reconciler.executors.renting import Finding
 from cluster_reconciler.executors.usage import Reading
 from cluster_reconciler.messages import (
@@ -145,7 +145,7 @@ class DockerProvider:
             self._kind, self._engine, self._ownership, self._watches, lambda: self._notices, address
         )
         self._gpus = DockerGpus(self._leases, run_name)
-        self._outputs, self._lost_files = Outputs(), LostFiles()
+        self._outputs, self._lost_files = OutputFetches(), LostFiles()
 
     @property
     def kind(self) -> ProviderKind:
@@ -209,7 +209,7 @@ class DockerProvider:
         labels = (entry["Labels"] or {} for entry in listed if not containers.is_kept(entry))
         return self._ownership.runs(labels)
 
-    def lock_run(self, run_id: RunId) -> RunLock:
+    def lock_run(self, run_id: RunId) -> RunFileLock:
         """Lock the run against this user's other processes."""
         return self._ownership.lock_run(run_id)
 
@@ -276,7 +276,7 @@ class DockerProvider:
             if not self._leases.go_on(identity):
                 return EndpointLookup()
             endpoint = self._leases.start(identity)
-        except Refused as refused:
+        except EngineRefused as refused:
             reason = containers.why_refused(str(refused))
             raise ProviderError(reason, Disposition.ATTEMPT_ENDING) from refused
         return LeaseAbsent() if endpoint is None else EndpointLookup(endpoint)

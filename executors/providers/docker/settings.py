@@ -11,11 +11,11 @@ from functools import partial
 
 from msgspec.structs import asdict
 
-from cluster_reconciler.executors.providers.common.options import OF_DOCKER, Options
+from cluster_reconciler.executors.providers.common.options import OF_DOCKER, ProviderOptions
 from cluster_reconciler.executors.providers.common.resources import cpus, memory, size
 
 
-class DockerOptions(Options, frozen=True):
+class DockerOptions(ProviderOptions, frozen=True):
     """The Docker settings that a user can choose for a group of nodes, in `shape.options`."""
 
     opt_in = OF_DOCKER

@@ -13,7 +13,7 @@ from cluster_reconciler.executors.node.gpus.nvidia_smi import FORMAT, loads
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.usage import GpuQueryTimeout, gpus_of
 from cluster_reconciler.executors.providers.docker.disk import Disk
-from cluster_reconciler.executors.providers.docker.engine.api import Engine, Json, NoAnswer
+from cluster_reconciler.executors.providers.docker.engine.api import Engine, Json, NoEngineAnswer
 from cluster_reconciler.executors.providers.docker.engine.connection import ANSWER_S
 from cluster_reconciler.executors.usage import GpuReading, Reading
 from cluster_reconciler.messages import AttemptIdentity
@@ -64,7 +64,7 @@ class ContainerUsage:
             with suppress(ProviderError):
                 try:
                     gpu_loads = loads(ask)
-                except NoAnswer:
+                except NoEngineAnswer:
                     self._timeout.note_hang(name)
         return gpus_of(uuids or None, gpu_loads or None)
 

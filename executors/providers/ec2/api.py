@@ -72,7 +72,7 @@ missing fields.  `*` means each entry of a list, and `+` each entry of a non-emp
 """
 
 
-class Refused(ProviderError):
+class AwsRefused(ProviderError):
     """Raised when AWS answers a request with an error."""
 
     code = ""
@@ -219,9 +219,9 @@ class Api:
         else:
             cause = f"AWS refuses {action} ({code}: {message})"
         if advice:
-            refused = Refused(cause, retry_after=NEEDS_USER_S, needs_user=True, advice=advice)
+            refused = AwsRefused(cause, retry_after=NEEDS_USER_S, needs_user=True, advice=advice)
         else:
-            refused = Refused(cause, _disposition(not 400 <= status < 500))
+            refused = AwsRefused(cause, _disposition(not 400 <= status < 500))
         refused.code, refused.said = code, message
         return refused
 

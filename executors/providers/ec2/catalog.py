@@ -16,12 +16,12 @@ from msgspec.structs import asdict, replace
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common import resources
-from cluster_reconciler.executors.providers.common.options import ENABLE, OF_CLOUDS, Options
+from cluster_reconciler.executors.providers.common.options import ENABLE, OF_CLOUDS, ProviderOptions
 from cluster_reconciler.executors.providers.ec2.api import (
     DENIED,
     Api,
+    AwsRefused,
     Json,
-    Refused,
     filters,
     needs_user,
 )
@@ -123,7 +123,7 @@ class Prices:
                     InstanceTypes=[instance_type],
                     ProductDescriptions=["Linux/UNIX"],
                 )
-            except Refused as error:
+            except AwsRefused as error:
                 if error.code not in DENIED:
                     raise
                 raise Denied("ec2:DescribeSpotPriceHistory is not allowed") from None
@@ -216,7 +216,7 @@ class Choice(Struct, frozen=True):
         return int(self.about["VCpuInfo"]["DefaultVCpus"])
 
 
-class Ec2Options(Options, frozen=True):
+class Ec2Options(ProviderOptions, frozen=True):
     """The keys of `shape.options` that the EC2 provider uses."""
 
     opt_in = OF_CLOUDS
@@ -454,7 +454,7 @@ class Catalog:
                 if name.startswith("/"):
                     image = self._api.call("ssm:GetParameter", Name=name)["Parameter"]["Value"]
                 images = self._api.pages("ec2:DescribeImages", "Images", ImageIds=[image])
-            except Refused as error:
+            except AwsRefused as error:
                 if not error.code.startswith(("InvalidAMIID", "ParameterNotFound")):
                     raise
                 images = []

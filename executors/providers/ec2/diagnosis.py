@@ -11,8 +11,8 @@ from cluster_reconciler.executors.providers.ec2.api import (
     DENIED,
     POLICY,
     Api,
+    AwsRefused,
     Json,
-    Refused,
     filters,
 )
 from cluster_reconciler.executors.providers.ec2.catalog import Catalog, Choice, Denied, options_of
@@ -73,7 +73,7 @@ def diagnose(api: Api, catalog: Catalog, groups: Sequence[RunNodeGroupSpec]) -> 
 def _right(api: Api, action: str, **request: object) -> Finding:
     try:
         api.call(action, DryRun=True, **request)
-    except Refused as error:
+    except AwsRefused as error:
         if error.code.startswith("InvalidInstanceID"):  # EC2 has not looked at the rights then.
             return Finding("rights", "ok", f"{action} cannot be checked without an instance")
         if error.code in DENIED and _NO_INSTANCE in str(request):
@@ -157,7 +157,7 @@ def _rights_to_rent(
     request = launch.request_for(order, choice, groups=groups, login_key="", extras=0)
     try:
         api.call("ec2:RunInstances", DryRun=True, **request)
-    except Refused as error:
+    except AwsRefused as error:
         if error.code != "DryRunOperation":
             raise launch.meaning_of(error, offer.id) from None
     yield Finding("rights", "ok", "ec2:RunInstances, with its tags")

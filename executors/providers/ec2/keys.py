@@ -22,7 +22,7 @@ _HOST_KEYS = (
 )
 
 
-class Note(Struct, frozen=True):
+class InstanceNote(Struct, frozen=True):
     """The AWS account and SSH host key of an instance, saved on disk until the instance is
     destroyed.
     """
@@ -49,7 +49,7 @@ class Keys:
     def __init__(self) -> None:
         self._folder = default_state_dir() / "ec2"
         self.login_file = self._folder / "login-key"
-        self._notes: dict[str, Note] = {}
+        self._notes: dict[str, InstanceNote] = {}
 
     def public_login_key(self) -> str:
         """Return the public login key, creating the pair on first use.  Raises ProviderError."""
@@ -63,16 +63,16 @@ class Keys:
             raise needs_user(cause, "delete it, and a new one is made")
         return key
 
-    def note(self, instance: str) -> Note | None:
+    def note(self, instance: str) -> InstanceNote | None:
         """Return the stored AWS account and SSH host key of an instance, or None if nothing is
         stored.
         """
         if instance not in self._notes:
             with suppress(OSError, msgspec.DecodeError):
-                return msgspec.json.decode(self._file(instance).read_bytes(), type=Note)
+                return msgspec.json.decode(self._file(instance).read_bytes(), type=InstanceNote)
         return self._notes.get(instance)
 
-    def keep(self, instance: str, note: Note) -> None:
+    def keep(self, instance: str, note: InstanceNote) -> None:
         """Save an instance's AWS account and SSH host key to a file.
 
         They are also kept in memory, so that logins still work if the disk is full.

@@ -5,7 +5,7 @@ import json
 from cluster_reconciler.executors.machines import OfferGone, Order
 from cluster_reconciler.executors.node.keeper.wall_time import NOTICE
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.ec2.api import Json, Refused, needs_user
+from cluster_reconciler.executors.providers.ec2.api import AwsRefused, Json, needs_user
 from cluster_reconciler.executors.providers.ec2.catalog import Choice, options_of
 from cluster_reconciler.messages import Disposition
 
@@ -130,7 +130,7 @@ def _user_data(order: Order, user: str, login_key: str) -> str:
     return f"#cloud-config\n{json.dumps(config, ensure_ascii=False)}\n"
 
 
-def meaning_of(error: Refused, offer: str) -> ProviderError:
+def meaning_of(error: AwsRefused, offer: str) -> ProviderError:
     """Translate an error from RunInstances into the ProviderError that the reconciler acts on."""
     if error.code in _NO_CAPACITY:
         return OfferGone(f"EC2 cannot start {offer} now ({error.code}: {error.said})")

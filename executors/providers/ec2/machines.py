@@ -27,14 +27,14 @@ from cluster_reconciler.executors.providers.ec2 import launch, security_group
 from cluster_reconciler.executors.providers.ec2.api import (
     DENIED,
     Api,
+    AwsRefused,
     Json,
-    Refused,
     filters,
     needs_user,
 )
 from cluster_reconciler.executors.providers.ec2.catalog import Catalog, Unknown, options_of
 from cluster_reconciler.executors.providers.ec2.diagnosis import diagnose, raise_quota
-from cluster_reconciler.executors.providers.ec2.keys import Keys, Note, host_key_in
+from cluster_reconciler.executors.providers.ec2.keys import InstanceNote, Keys, host_key_in
 from cluster_reconciler.executors.renting import Finding, Offer
 from cluster_reconciler.messages import DesiredNodeShape, Disposition, RunNodeGroupSpec
 from cluster_reconciler.messages.money import as_price
@@ -81,7 +81,7 @@ class _NoQuota(Struct, frozen=True):
     is_free_plan: bool
 
 
-class _Request(Struct, frozen=True):
+class _InstanceRequest(Struct, frozen=True):
     arguments: Json
     offer: Offer
     made_at: float
@@ -109,7 +109,7 @@ class Ec2Machines:
         """The latest description of each instance that we have seen and not yet destroyed."""
         self._rented: dict[str, float] = {}
         self._destroyed: dict[str, float] = {}
-        self._unconfirmed: dict[str, _Request] = {}
+        self._unconfirmed: dict[str, _InstanceRequest] = {}
         self._no_quota: dict[tuple[str, bool], _NoQuota] = {}
 
     # -- renting ----------------------------------------------------------------------------------
@@ -168,7 +168,7 @@ class Ec2Machines:
             if error.error.disposition is not Disposition.AMBIGUOUS:
                 raise
             raise ProviderError(str(error)) from None  # No machine was asked for.
-        return self._send(order, _Request(arguments, order.offer, monotonic()))
+        return self._send(order, _InstanceRequest(arguments, order.offer, monotonic()))
 
     def _arguments(self, order: Order) -> Json:
         shape, zone = order.shape, order.offer.place
@@ -185,11 +185,11 @@ class Ec2Machines:
         key = self._keys.public_login_key()
         return launch.request_for(order, choice, groups=groups, login_key=key, extras=extras)
 
-    def _send(self, order: Order, request: _Request) -> str:
+    def _send(self, order: Order, request: _InstanceRequest) -> str:
         try:
             answer = self._api.call("ec2:RunInstances", **request.arguments)
         except ProviderError as error:
-            meant = self._meaning(error, order, request) if isinstance(error, Refused) else error
+            meant = self._meaning(error, order, request) if isinstance(error, AwsRefused) else error
             if meant.error.disposition is Disposition.AMBIGUOUS:
                 self._unconfirmed[order.name] = request
             elif isinstance(meant, OfferGone):
@@ -200,10 +200,10 @@ class Ec2Machines:
         name: str = instance["InstanceId"]
         self._rented[name] = monotonic()
         self._seen.setdefault(name, instance)
-        self._keys.keep(name, Note(answer.get("OwnerId", "")))
+        self._keys.keep(name, InstanceNote(answer.get("OwnerId", "")))
         return name
 
-    def _meaning(self, error: Refused, order: Order, request: _Request) -> ProviderError:
+    def _meaning(self, error: AwsRefused, order: Order, request: _InstanceRequest) -> ProviderError:
         if error.code == "InvalidGroup.NotFound" and not options_of(order.shape).security_groups:
             self._groups.forget()
             return security_group.not_shown_yet()
@@ -329,7 +329,7 @@ class Ec2Machines:
                 f"the login key {self._keys.login_file} is lost; put it back, or give the machine "
                 "up with `down --abandon-outputs`"
             )
-        elif not (self._keys.note(name) or Note()).host_key:
+        elif not (self._keys.note(name) or InstanceNote()).host_key:
             waiting = "it boots, and its console does not show its host key yet"
             is_young = datetime.now(UTC) < instance["LaunchTime"] + LATE_CONSOLE
             is_queued = is_young and not self._has_live_console(instance)
@@ -399,12 +399,14 @@ class Ec2Machines:
         try:
             latest = {"Latest": True} if self._has_live_console(instance) else {}
             console = self._api.call("ec2:GetConsoleOutput", InstanceId=name, **latest)
-        except Refused as error:
+        except AwsRefused as error:
             if error.code != "InvalidInstanceID.NotFound":
                 raise
             return ""
         if key := host_key_in(console.get("Output") or ""):
-            self._keys.keep(name, Note(instance.get("OwnerId") or (note or Note()).account, key))
+            self._keys.keep(
+                name, InstanceNote(instance.get("OwnerId") or (note or InstanceNote()).account, key)
+            )
         return key
 
     def _has_live_console(self, instance: Json) -> bool:
@@ -424,7 +426,7 @@ class Ec2Machines:
             answer = self._api.call("ec2:TerminateInstances", InstanceIds=[machine])
             if answer["TerminatingInstances"][0]["CurrentState"]["Name"] not in _ENDED:
                 return False
-        except Refused as error:
+        except AwsRefused as error:
             if error.code == "OperationNotPermitted":
                 raise needs_user(str(error), "turn its termination protection off") from None
             # A policy that is limited to our tags denies the call for an unknown instance.
@@ -464,7 +466,7 @@ class Ec2Machines:
     def _change_state(self, action: str, machine: str) -> None:
         try:
             self._api.call(action, InstanceIds=[machine])
-        except Refused as error:
+        except AwsRefused as error:
             if error.code != "IncorrectInstanceState":  # It is still starting or stopping.
                 raise
 

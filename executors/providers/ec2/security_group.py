@@ -5,7 +5,7 @@ anywhere, and all traffic between the instances.
 import threading
 
 from cluster_reconciler.executors.machines import Throttled
-from cluster_reconciler.executors.providers.ec2.api import Api, Json, Refused, filters
+from cluster_reconciler.executors.providers.ec2.api import Api, AwsRefused, Json, filters
 
 NAME = "cluster-reconciler"
 NEW = {"GroupName": NAME, "Description": "SSH from anywhere, and all traffic between its members"}
@@ -44,7 +44,7 @@ class SecurityGroups:
                     group = find(self._api, vpc)
                     group = group or self._api.call("ec2:CreateSecurityGroup", **NEW, VpcId=vpc)
                     self._complete[vpc] = self._completed(group)
-                except Refused as error:
+                except AwsRefused as error:
                     if error.code in {"InvalidGroup.Duplicate", "InvalidGroup.NotFound"}:
                         raise not_shown_yet() from None
                     raise
@@ -68,7 +68,7 @@ class SecurityGroups:
             try:
                 action = "ec2:AuthorizeSecurityGroupIngress"
                 self._api.call(action, GroupId=name, IpPermissions=[rule])
-            except Refused as error:
+            except AwsRefused as error:
                 if error.code != "InvalidPermission.Duplicate":
                     raise
         return name

@@ -11,7 +11,7 @@ from msgspec import Struct
 from cluster_reconciler.executors.node.gpus.ledger import VISIBLE
 from cluster_reconciler.executors.node.gpus.records import Device, Holder, Survey
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.common.options import OF_GPUS, Options
+from cluster_reconciler.executors.providers.common.options import OF_GPUS, ProviderOptions
 from cluster_reconciler.executors.providers.gpus.key import EXPECTED, is_model, parse_gpu
 from cluster_reconciler.executors.redaction.secret_references import ReferenceUnresolved, resolve
 from cluster_reconciler.executors.text import some
@@ -26,7 +26,7 @@ _WHY_HELD = {
 _DEADLOCK = ", whose gang waits too", ": a deadlock, which `{}` ends"
 
 
-class GpuOptions(Options, frozen=True):
+class GpuOptions(ProviderOptions, frozen=True):
     """The GPU options in `shape.options`, which the GPU queue reads for any provider."""
 
     opt_in = OF_GPUS
@@ -35,7 +35,7 @@ class GpuOptions(Options, frozen=True):
     ignore_gpu_use: bool = False
 
 
-class Requirement(Struct, frozen=True):
+class GpuRequirement(Struct, frozen=True):
     """The number and model of GPUs that one node needs."""
 
     text: str
@@ -56,13 +56,13 @@ def needs_gpu(spec: LogicalNodeSpec | RunNodeGroupSpec) -> bool:
     return bool(GpuOptions.of(spec.shape.options).gpu)
 
 
-def requirement_of(spec: LogicalNodeSpec | RunNodeGroupSpec) -> Requirement | None:
+def requirement_of(spec: LogicalNodeSpec | RunNodeGroupSpec) -> GpuRequirement | None:
     """Return the spec's GPU requirement, or None if it does not set `gpu`.  Raises
     ProviderError."""
     return requirement_in(GpuOptions.of(spec.shape.options), spec.boot.env)
 
 
-def requirement_in(options: GpuOptions, env: Mapping[str, str]) -> Requirement | None:
+def requirement_in(options: GpuOptions, env: Mapping[str, str]) -> GpuRequirement | None:
     """Build a node's GPU requirement from its options and environment variables.  Return None if
     the option `gpu` is not set.
 
@@ -72,7 +72,7 @@ def requirement_in(options: GpuOptions, env: Mapping[str, str]) -> Requirement |
         return None
     if (parsed := parse_gpu(text)) is None:
         raise ProviderError(f"gpu: expected {EXPECTED}, found {text!r}", needs_user=True)
-    return Requirement(text, *parsed, _limit_in(env), options.ignore_gpu_use)
+    return GpuRequirement(text, *parsed, _limit_in(env), options.ignore_gpu_use)
 
 
 def _limit_in(env: Mapping[str, str]) -> str | None:
@@ -102,7 +102,7 @@ def _allowed_by(limit: str | None, devices: Sequence[Device]) -> list[Device]:
     return [device for device in devices if device in allowed]
 
 
-def _why_unusable(device: Device, requirement: Requirement, survey: Survey) -> str:
+def _why_unusable(device: Device, requirement: GpuRequirement, survey: Survey) -> str:
     """Return why this GPU cannot be used: it is faulty, or CUDA_VISIBLE_DEVICES excludes it.
     Return "" if neither applies.  Whether it is the right model is not checked here.
     """
@@ -112,7 +112,7 @@ def _why_unusable(device: Device, requirement: Requirement, survey: Survey) -> s
     return device["fault"] or next((f"not in {VISIBLE}={limit}" for limit in limits), "")
 
 
-def why_not(device: Device, requirement: Requirement, survey: Survey) -> str:
+def why_not(device: Device, requirement: GpuRequirement, survey: Survey) -> str:
     """Return why the GPU does not meet the requirement, even if it is free, or "" if it does.
 
     The text completes the sentence "The GPU is ...".
@@ -122,7 +122,7 @@ def why_not(device: Device, requirement: Requirement, survey: Survey) -> str:
     return _why_unusable(device, requirement, survey) or ("" if fits else "another model")
 
 
-def fitting(requirement: Requirement, survey: Survey) -> list[Device]:
+def fitting(requirement: GpuRequirement, survey: Survey) -> list[Device]:
     """Return the GPUs that the node could use if they were free."""
     return [device for device in survey["devices"] if not why_not(device, requirement, survey)]
 
@@ -136,7 +136,7 @@ def new_holder(key: str, title: str, state: Literal["ends", "stays"]) -> Holder:
     return {"key": key, "title": title, "home": "", "is_there": True, "state": state, "way_out": ""}
 
 
-def is_used(device: Device, requirement: Requirement) -> bool:
+def is_used(device: Device, requirement: GpuRequirement) -> bool:
     """Return whether the GPU is busy with an outside program, one that no reconciler started.
     Always False if `requirement` says to ignore such programs.
     """
@@ -154,7 +154,7 @@ def held_by(key: str, survey: Survey) -> list[str]:
 
 
 def choose(
-    requirement: Requirement, survey: Survey, key: str, given: Collection[str]
+    requirement: GpuRequirement, survey: Survey, key: str, given: Collection[str]
 ) -> list[Device]:
     """Choose GPUs on one machine for the node whose id is `key`.  Return [] if too few are
     available.
@@ -186,7 +186,7 @@ def choose(
 
 
 def why_never(
-    requirement: Requirement, nodes: int, surveys: Mapping[str, Survey]
+    requirement: GpuRequirement, nodes: int, surveys: Mapping[str, Survey]
 ) -> tuple[str, str] | None:
     """Check whether the machines could ever run this many nodes at once, each with this GPU
     requirement.  Busy GPUs count as available.
@@ -210,7 +210,7 @@ def why_never(
     return f"{asked} cannot be met ({there})", remedy
 
 
-def capacity(requirement: Requirement, surveys: Collection[Survey]) -> int:
+def capacity(requirement: GpuRequirement, surveys: Collection[Survey]) -> int:
     """Return how many nodes with this requirement the machines' GPUs can serve at once.
 
     A host that is listed under two names counts once.
@@ -221,7 +221,7 @@ def capacity(requirement: Requirement, surveys: Collection[Survey]) -> int:
     return sum(len(devices) // requirement.count for devices in machines)
 
 
-def _contents(survey: Survey, requirement: Requirement) -> str:
+def _contents(survey: Survey, requirement: GpuRequirement) -> str:
     """Summarize a machine's GPUs, such as "3x NVIDIA L4, 1x NVIDIA L4 that is split by MIG"."""
     devices = survey["devices"]
     kinds = Counter(
@@ -234,7 +234,7 @@ def _contents(survey: Survey, requirement: Requirement) -> str:
 
 
 def shortage(
-    requirement: Requirement,
+    requirement: GpuRequirement,
     nodes: int,
     surveys: Mapping[str, Survey],
     barred: Mapping[str, str] | None = None,
@@ -270,7 +270,7 @@ def shortage(
     return f"{needed} ({named}){advice}"
 
 
-def may_serve(requirement: Requirement, survey: Survey) -> bool:
+def may_serve(requirement: GpuRequirement, survey: Survey) -> bool:
     """Return whether the machine may have enough suitable GPUs.  If a temporary fault leaves that
     unknown, return True.
     """
@@ -279,7 +279,7 @@ def may_serve(requirement: Requirement, survey: Survey) -> bool:
 
 
 def _obstacles(
-    requirement: Requirement, survey: Survey, where: str, members: Collection[str]
+    requirement: GpuRequirement, survey: Survey, where: str, members: Collection[str]
 ) -> Iterator[tuple[str, bool]]:
     """Explain why the suitable GPUs of one machine are not free.  Yield pairs of a message and
     whether the user has to intervene.

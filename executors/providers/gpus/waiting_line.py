@@ -17,7 +17,7 @@ from cluster_reconciler.executors.node.gpus.ledger import is_before
 from cluster_reconciler.executors.node.gpus.records import Device, Reservation, Survey
 from cluster_reconciler.executors.provider import Notices, ProviderError, Wait
 from cluster_reconciler.executors.providers.gpus.choice import (
-    Requirement,
+    GpuRequirement,
     choose,
     held_by,
     holder_of,
@@ -69,7 +69,7 @@ def behind(reservation: Reservation | None, survey: Survey) -> Survey:
 
 
 def plan_now(
-    requirement: Requirement,
+    requirement: GpuRequirement,
     keys: Sequence[str],
     capacities: Capacities,
     surveys: Mapping[str, Survey],
@@ -110,7 +110,7 @@ def plan_now(
 
 
 def plan_later(
-    requirement: Requirement,
+    requirement: GpuRequirement,
     keys: Sequence[str],
     capacities: Capacities,
     surveys: Mapping[str, Survey],
@@ -179,7 +179,7 @@ class _Waiter(Struct):
     until: float
 
 
-class Line:
+class WaitingLine:
     """The queue of one provider's nodes that wait for GPUs.  Callers must hold `Grants.lock`."""
 
     def __init__(
@@ -199,7 +199,7 @@ class Line:
         self,
         identity: AttemptIdentity,
         spec: LogicalNodeSpec,
-        requirement: Requirement,
+        requirement: GpuRequirement,
         capacities: Capacities,
         surveys: Mapping[str, Survey],
     ) -> tuple[Wait | None, float]:
@@ -244,7 +244,7 @@ class Line:
         self,
         waiter: _Waiter,
         spec: LogicalNodeSpec,
-        requirement: Requirement,
+        requirement: GpuRequirement,
         capacities: Capacities,
         surveys: Mapping[str, Survey],
     ) -> Wait | None:

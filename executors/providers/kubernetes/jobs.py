@@ -40,7 +40,7 @@ def wrapped(pod: Json) -> Json:
     return {"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": job_spec}
 
 
-class Jobs:
+class FirstPods:
     """Remembers each Kubernetes Job's first pod, to tell it from a replacement.  Also explains why
     a Job has no pod.  Calls must not overlap.
     """

@@ -22,7 +22,7 @@ ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _PREFERENCES = {"defaults", "overrides", "aliases"}
 
 
-class Target(NamedTuple):
+class KubernetesTarget(NamedTuple):
     """The cluster and namespace in which a provider creates its pods."""
 
     kubeconfig: str
@@ -54,7 +54,7 @@ def find(
     context: str | None = None,
     namespace: str | None = None,
     server: str | None = None,
-) -> Target:
+) -> KubernetesTarget:
     """Resolve the cluster and namespace, filling in missing arguments as kubectl would."""
     named = kubeconfig or os.environ.get("KUBECONFIG") or os.path.expanduser("~/.kube/config")
     files = [os.path.abspath(path) for path in _paths(named) if os.path.exists(path)]
@@ -63,7 +63,7 @@ def find(
             raise _fault(f"the kubeconfig {kubeconfig} does not exist", "put it there again")
         if context or not ("KUBERNETES_SERVICE_HOST" in os.environ and _of_account("token")):
             raise _fault(f"there is no kubeconfig at {named}", "set KUBECONFIG or `kubeconfig`")
-        return Target("", "", namespace or _of_account("namespace") or "default")
+        return KubernetesTarget("", "", namespace or _of_account("namespace") or "default")
     current, contexts, clusters = _merged(files)
     joined = os.pathsep.join(files)
     context = context or current
@@ -82,7 +82,7 @@ def find(
             "provider and start the reconciler again",
         )
     namespace = namespace or contexts[context].get("namespace") or "default"
-    return Target(joined, context, namespace, address)
+    return KubernetesTarget(joined, context, namespace, address)
 
 
 def _address(server: object) -> str:

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.kubernetes.kubeconfig import Target
+from cluster_reconciler.executors.providers.kubernetes.kubeconfig import KubernetesTarget
 from cluster_reconciler.executors.providers.kubernetes.template import Json
 from cluster_reconciler.executors.providers.remote.transport.programs import Finished, Programs
 from cluster_reconciler.executors.text import printable, shortened
@@ -66,7 +66,7 @@ AT_ONCE = 32
 STRICT = "fieldValidation=Strict"
 
 
-class Refused(ProviderError):
+class KubernetesRefused(ProviderError):
     """Raised when the API server refuses a request, with a `reason` such as "NotFound"."""
 
     reason = ""
@@ -75,7 +75,7 @@ class Refused(ProviderError):
 class Kubectl:
     """Calls the Kubernetes API through kubectl.  Thread-safe.  Methods raise ProviderError."""
 
-    def __init__(self, target: Target) -> None:
+    def __init__(self, target: KubernetesTarget) -> None:
         self.target = target
         self._programs = Programs()
         self.words = target.kubectl()
@@ -195,7 +195,7 @@ class Kubectl:
         if advice := next((hint for key, hint in _ADVICE.items() if re.search(key, text)), ""):
             return ProviderError(text, needs_user=True, advice=advice)
         if reason in {"NotFound", "AlreadyExists", "Conflict", "Forbidden", "BadRequest"}:
-            refused = Refused(text)
+            refused = KubernetesRefused(text)
             refused.reason = reason
             return refused
         if not reason and _USAGE.search(text):

@@ -27,14 +27,14 @@ from cluster_reconciler.executors.providers.common.first_process import (
 )
 from cluster_reconciler.executors.providers.common.node_spec import is_job, time_to_finish
 from cluster_reconciler.executors.providers.kubernetes import states
-from cluster_reconciler.executors.providers.kubernetes.jobs import Jobs, wrapped
-from cluster_reconciler.executors.providers.kubernetes.kubeconfig import Target, find
+from cluster_reconciler.executors.providers.kubernetes.jobs import FirstPods, wrapped
+from cluster_reconciler.executors.providers.kubernetes.kubeconfig import KubernetesTarget, find
 from cluster_reconciler.executors.providers.kubernetes.kubectl import (
     REQUEST_S,
     ROLE,
     Creator,
     Kubectl,
-    Refused,
+    KubernetesRefused,
 )
 from cluster_reconciler.executors.providers.kubernetes.manifest import (
     DISK,
@@ -124,7 +124,7 @@ class KubernetesMachines:
 
     def __init__(
         self,
-        target: Target,
+        target: KubernetesTarget,
         *,
         python: str,
         alone: float,
@@ -158,7 +158,7 @@ class KubernetesMachines:
         self._kubectl = Kubectl(target)
         self._creator = Creator(self._kubectl)
         self._wraps = wraps
-        self._jobs = Jobs(self._kubectl, file_of)
+        self._jobs = FirstPods(self._kubectl, file_of)
         self._starts = Starts(self._kubectl, start_timeout, self._give_up)
         self._known: dict[str, _Known] = {}
         self._has_seen_all = False
@@ -177,7 +177,7 @@ class KubernetesMachines:
         manifest = self._manifest(name, tags, shape, hosts)
         try:
             uid = self._creator.create(manifest, PodOptions.of(shape.options).pod_template)
-        except Refused as refusal:
+        except KubernetesRefused as refusal:
             if refusal.reason != "AlreadyExists":
                 raise
             earlier = self._look_up(name)
@@ -452,7 +452,7 @@ class KubernetesMachines:
         body = {"apiVersion": "v1", "kind": "DeleteOptions", "preconditions": {"uid": uid}}
         try:
             return self._kubectl.ask("delete", path, body | options)
-        except Refused as refusal:
+        except KubernetesRefused as refusal:
             is_replaced = refusal.reason == "Conflict" and uid in str(refusal)
             if refusal.reason == "NotFound" or is_replaced:
                 return None
@@ -461,7 +461,7 @@ class KubernetesMachines:
     def _get(self, path: str, name: str) -> Json | None:
         try:
             return self._kubectl.ask("get", f"{path}/{name}") if _NAME.fullmatch(name) else None
-        except Refused as refusal:
+        except KubernetesRefused as refusal:
             if refusal.reason == "NotFound":
                 return None
             raise

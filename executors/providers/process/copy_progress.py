@@ -13,7 +13,7 @@ from cluster_reconciler.executors.providers.common.reporter import Reporter
 LOOK_S = 0.25
 
 
-class _Copy(Struct, eq=False):
+class _CopyProgress(Struct, eq=False):
     context: BootstrapContext
     notices: Notices
     clock: int
@@ -33,7 +33,7 @@ class Copies:
     """Watches all copies of one provider with one thread, which ends when it finds none."""
 
     def __init__(self) -> None:
-        self._copies: set[_Copy] = set()
+        self._copies: set[_CopyProgress] = set()
         self._is_watched = False
         self._lock, self._closed = threading.Lock(), threading.Event()
 
@@ -51,7 +51,7 @@ class Copies:
 
         Raises RuntimeError if the monitoring thread cannot be started.
         """
-        copy = _Copy(context, notices, time.pthread_getcpuclockid(threading.get_ident()))
+        copy = _CopyProgress(context, notices, time.pthread_getcpuclockid(threading.get_ident()))
         with self._lock:
             if not self._is_watched:
                 threading.Thread(target=self._watch, name="copy-progress", daemon=True).start()

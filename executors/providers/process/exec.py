@@ -8,7 +8,7 @@ from contextlib import suppress
 from time import monotonic
 
 from cluster_reconciler.executors.inside import Request, Sync
-from cluster_reconciler.executors.node.exec.client import Order
+from cluster_reconciler.executors.node.exec.client import ExecOrder
 from cluster_reconciler.executors.node.exec.records import END_S, end_commands
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.provider import ProviderError
@@ -49,7 +49,7 @@ class ExecSessions:
             raise ProviderError(NO_MACHINE)
         setting = self._settings.get(identity) or Setting.of(None)
         session = self._sessions.get(identity)
-        where: Order = {
+        where: ExecOrder = {
             "folder": str(path),
             "work": WorkingFolder(path, ProcessOptions.of(record.options)).path,
             "env": {name: os.environ[name] for name in INHERITED if name in os.environ},

@@ -36,7 +36,7 @@ LISTEN_SECONDS = 10.0
 T = TypeVar("T")
 
 
-class Order(Struct, frozen=True):
+class StartSettings(Struct, frozen=True):
     """The settings that a local node was started with, such as its address and `stop_time`.  They
     are saved so that a later reconciler can take the node over or stop it.
     """
@@ -47,7 +47,7 @@ class Order(Struct, frozen=True):
     life: int | None = None
 
     @classmethod
-    def of(cls, spec: Spec, boot_digest: str, address: str) -> "Order":
+    def of(cls, spec: Spec, boot_digest: str, address: str) -> "StartSettings":
         """Extract from a node's spec what a later reconciler needs to take the node over.  The
         whole spec cannot be stored, because it has secrets.
         """
@@ -56,7 +56,7 @@ class Order(Struct, frozen=True):
         return cls(boot_digest, address, spec["stop_time"])
 
 
-class Start(Struct, frozen=True):
+class KeeperStart(Struct, frozen=True):
     """The record in `start.json` of which process supervises a local node, and how it was started.
 
     Later releases read old records, so new fields need defaults.
@@ -67,7 +67,7 @@ class Start(Struct, frozen=True):
     """The process of the node's supervisor (keeper), or of a wrapper that exits together with it.
     """
     has_namespace: bool
-    order: Order
+    order: StartSettings
 
     def runs(self) -> bool:
         """Return whether the node's supervisor process is still alive.  Raises OSError if that
@@ -81,7 +81,7 @@ class Start(Struct, frozen=True):
             return False
         return bool(fields) and fields[0] not in b"ZX" and int(fields[19]) == self.process.started
 
-    def misfit(self, wanted: Order) -> str | None:
+    def misfit(self, wanted: StartSettings) -> str | None:
         """Return why this reconciler cannot take over the running node, such as settings that
         differ from `wanted`, or None if it can.
         """
@@ -94,7 +94,7 @@ class Start(Struct, frozen=True):
         return None
 
 
-def write_start(folder: Path, keeper: KeeperProcess, order: Order) -> None:
+def write_start(folder: Path, keeper: KeeperProcess, order: StartSettings) -> None:
     """Record the node's supervisor process and start settings in `start.json`.  Raises OSError.
 
     The file is not synced, because a crash of the machine would end that process anyway.
@@ -102,17 +102,17 @@ def write_start(folder: Path, keeper: KeeperProcess, order: Order) -> None:
     keeper.identity = process = keeper.identity or identify(keeper.process.pid)
     if process is None:
         raise OSError("its keeper has ended at once")
-    start = Start(VERSION, process, keeper.has_namespace, order)
+    start = KeeperStart(VERSION, process, keeper.has_namespace, order)
     write_file(f"{folder}/{START_FILE}", msgspec.json.encode(start), os.O_TRUNC)
 
 
-def read_start(folder: Path) -> Start | None:
+def read_start(folder: Path) -> KeeperStart | None:
     """Read from `start.json` which process supervises the node.  Return None if that file is
     missing or damaged.
 
     Raises OSError if this process has run out of descriptors or memory.
     """
-    return _read(f"{folder}/{START_FILE}", Start)
+    return _read(f"{folder}/{START_FILE}", KeeperStart)
 
 
 def read_state(folder: Path) -> State | None:
@@ -141,7 +141,7 @@ def has_exited(folder: Path) -> bool:
     return end is not None and end.exit_code is not None
 
 
-def why_ended(folder: Path, start: Start) -> str:
+def why_ended(folder: Path, start: KeeperStart) -> str:
     """Return why the node in `folder` has ended.  Call this only after its supervisor has
     exited.
     """
@@ -153,7 +153,7 @@ def why_ended(folder: Path, start: Start) -> str:
     return "its command was never started"
 
 
-def reach(folder: Path, start: Start) -> KeeperProcess | None:
+def reach(folder: Path, start: KeeperStart) -> KeeperProcess | None:
     """Reconnect to the process that supervises the local node in `folder`, and return a handle for
     it.  `start` identifies the process.
 
@@ -185,7 +185,7 @@ class _Adopted:
     process, so its exit code is not known.
     """
 
-    def __init__(self, start: Start) -> None:
+    def __init__(self, start: KeeperStart) -> None:
         self.pid = start.process.pid
         self._start = start
 

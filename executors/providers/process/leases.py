@@ -44,7 +44,7 @@ from cluster_reconciler.executors.providers.process.processes import (
     kill_lease,
     machine_name,
 )
-from cluster_reconciler.executors.providers.run_lock import RunLock, lock_run
+from cluster_reconciler.executors.providers.run_lock import RunFileLock, lock_run
 from cluster_reconciler.executors.providers.state_dir import UNFETCHED
 from cluster_reconciler.executors.synced import write_synced
 from cluster_reconciler.messages import AttemptIdentity, RunId
@@ -57,7 +57,7 @@ each new node directory.
 """
 
 
-class LeaseRecord(Struct, frozen=True):
+class LeaseIdentity(Struct, frozen=True):
     """The contents of `identity.json`, which says which node a local directory belongs to and which
     process created it.
     """
@@ -140,7 +140,7 @@ class LeaseDirectories:
         self.ended = EndedLogs(state_dir / "ended")
         self._instance = instance
         self._maker: tuple[float, ProcessIdentity, str, Hardware] | None = None
-        self._unused: dict[AttemptIdentity, LeaseRecord] = {}
+        self._unused: dict[AttemptIdentity, LeaseIdentity] = {}
         """The records of the new directories in which no command was started or stopped yet."""
         self._changing_runs = threading.Lock()
         """Keeps the removal of a run's last node from taking the directory of its next one."""
@@ -157,7 +157,9 @@ class LeaseDirectories:
         """
         path = self.path(identity)
         (owner, machine, parts), now = self._made_by(), datetime.now(UTC)
-        record = LeaseRecord(identity, owner, now, options, self._instance, machine, digest, parts)
+        record = LeaseIdentity(
+            identity, owner, now, options, self._instance, machine, digest, parts
+        )
         try:
             is_new = self._make_folder(path)
             with contextlib.suppress(FileExistsError):
@@ -183,7 +185,7 @@ class LeaseDirectories:
             return False
         return True
 
-    def begin_use(self, identity: AttemptIdentity) -> LeaseRecord | None:
+    def begin_use(self, identity: AttemptIdentity) -> LeaseIdentity | None:
         """Note that the node's directory is about to change.  Return its record if `create` has
         just made it, so that it has nothing else, and otherwise None.
         """
@@ -192,7 +194,7 @@ class LeaseDirectories:
             return record
         return None
 
-    def write(self, path: Path, record: LeaseRecord) -> None:
+    def write(self, path: Path, record: LeaseIdentity) -> None:
         """Replace `identity.json` in the node directory `path`.  Raises OSError."""
         self._unused.pop(record.identity, None)
         temporary = f"{path}/identity.json.{os.getpid()}"
@@ -217,13 +219,13 @@ class LeaseDirectories:
             regain(directory)
         return os.path.lexists(path)
 
-    def read(self, path: Path) -> LeaseRecord | None:
+    def read(self, path: Path) -> LeaseIdentity | None:
         """Read `identity.json` in the node directory `path`, or return None if it is missing or
         invalid.
         """
         try:
             text = read_regular_file(f"{path}/identity.json")
-            record = msgspec.json.decode(text, type=LeaseRecord)
+            record = msgspec.json.decode(text, type=LeaseIdentity)
         except Exception:  # noqa: BLE001 - a node may have written anything there
             return None
         # A link may lead to another lease.
@@ -242,7 +244,7 @@ class LeaseDirectories:
             return {}
         return {part: recorded[part] for part in PARTS if part in recorded}
 
-    def listing(self, run_id: RunId) -> list[tuple[Path, LeaseRecord]]:
+    def listing(self, run_id: RunId) -> list[tuple[Path, LeaseIdentity]]:
         """List the run's node directories, including those that other processes created.  Each
         comes with the record stored in it, which says whose directory it is.
         """
@@ -329,7 +331,7 @@ class LeaseDirectories:
         move_back(str(path))
         return keeps
 
-    def lock(self, run_id: RunId) -> RunLock:
+    def lock(self, run_id: RunId) -> RunFileLock:
         """Lock the run for this process.  Raises OSError, or RunHeld, which names the holder."""
         make_private(self.state_dir)
         lock = lock_run(self.state_dir, run_id)

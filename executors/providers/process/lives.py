@@ -47,7 +47,7 @@ class Lives:
         path: Path,
         context: BootstrapContext,
         spec: Spec,
-        order: kept.Order,
+        order: kept.StartSettings,
         prepare: Callable[[], None],
     ) -> None:
         """Start the command of the local node whose directory is `path`.
@@ -94,7 +94,7 @@ class Lives:
         path: Path,
         context: BootstrapContext,
         spec: Spec,
-        order: kept.Order,
+        order: kept.StartSettings,
         prepare: Callable[[], None],
     ) -> None:
         """Start the command as `start` does, in a directory that is known to have no process and no
@@ -194,7 +194,7 @@ class Lives:
         return reported if reported and is_missing and reported.life == recorded.life else recorded
 
 
-def _running(path: Path) -> kept.Start | None:
+def _running(path: Path) -> kept.KeeperStart | None:
     """Check whether an earlier reconciler left a supervisor process running for the node in `path`.
     Return the contents of its `start.json` if so, and otherwise None.
 

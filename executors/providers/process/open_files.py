@@ -18,7 +18,7 @@ FILES_A_KEPT_NODE = 2
 """The number of file descriptors for a local node that a later reconciler can take over.  Such a
 node needs no separate connection for heartbeats.
 """
-SPARE = 32
+RESERVED = 32
 """The number of file descriptors that are not given to nodes, but left for temporary use and for
 the program that embeds this library.
 """
@@ -64,7 +64,7 @@ class OpenFiles:
         with self._lock:
             if not self._nodes:
                 self._others = len(os.listdir("/proc/self/fd"))
-            fit = max(1, (limit - self._others - SPARE) // files)
+            fit = max(1, (limit - self._others - RESERVED) // files)
             if limit >= 0 and len(self._nodes) >= fit and (provider, node) not in self._nodes:
                 raise ProviderError(
                     f"the limit of {limit} open files has room for {fit} "

@@ -51,7 +51,7 @@ from cluster_reconciler.executors.providers.process.copy_progress import Copies
 from cluster_reconciler.executors.providers.process.exec import ExecSessions
 from cluster_reconciler.executors.providers.process.leases import (
     LeaseDirectories,
-    LeaseRecord,
+    LeaseIdentity,
 )
 from cluster_reconciler.executors.providers.process.lives import Lives, survivors_error
 from cluster_reconciler.executors.providers.process.open_files import FILES_A_KEPT_NODE, OPEN_FILES
@@ -66,7 +66,7 @@ from cluster_reconciler.executors.providers.process.working_folder import (
     ProcessOptions,
     WorkingFolder,
 )
-from cluster_reconciler.executors.providers.run_lock import RunLock
+from cluster_reconciler.executors.providers.run_lock import RunFileLock
 from cluster_reconciler.executors.providers.state_dir import UNFETCHED, default_state_dir, expanded
 from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 from cluster_reconciler.executors.renting import Finding
@@ -352,7 +352,7 @@ class ProcessProvider:
 
     def _local_record(
         self, identity: AttemptIdentity, disposition: Disposition
-    ) -> LeaseRecord | None:
+    ) -> LeaseIdentity | None:
         """Read the record that says whom a node's directory belongs to, or return None if there is
         none.
 
@@ -374,7 +374,7 @@ class ProcessProvider:
         """
         return [self._listed(path, record) for path, record in self._leases.listing(run_id)]
 
-    def _listed(self, path: Path, record: LeaseRecord) -> ListedLease:
+    def _listed(self, path: Path, record: LeaseIdentity) -> ListedLease:
         detail = f"{path}, made by process {record.owner.pid} at {record.created_at:%F %T} UTC"
         if record.is_elsewhere:
             detail += f" on {record.machine}"
@@ -405,7 +405,7 @@ class ProcessProvider:
         globs = f"{UNFETCHED}/run-{run_id}-*", f"{UNFETCHED}-run-{run_id}-*"
         return sorted(str(path) for glob in globs for path in self._leases.state_dir.glob(glob))
 
-    def lock_run(self, run_id: RunId) -> RunLock:
+    def lock_run(self, run_id: RunId) -> RunFileLock:
         """Lock the run against other processes.  Raises RunHeld or ProviderError."""
         try:
             return self._leases.lock(run_id)
@@ -498,7 +498,7 @@ class ProcessProvider:
             if folder.workdir:
                 spec["workdir"] = folder.workdir
             self._exec_sessions.note_start(identity, spec)
-            order = kept.Order.of(spec, digest_of(session.boot), address)
+            order = kept.StartSettings.of(spec, digest_of(session.boot), address)
             if session.life is not None:
                 OPEN_FILES.reserve(self._instance, identity, FILES_A_KEPT_NODE)
                 jobs = self._sessions.jobs
@@ -512,7 +512,7 @@ class ProcessProvider:
             raise ProviderError(f"the node's processes cannot be started: {error}") from error
 
     def _with_gpus(
-        self, record: LeaseRecord, session: BootstrapSessionSpec, context: BootstrapContext
+        self, record: LeaseIdentity, session: BootstrapSessionSpec, context: BootstrapContext
     ) -> BootstrapContext:
         """Return the context with the variables that select the node's GPUs.  Raises
         ProviderError."""
@@ -532,7 +532,9 @@ class ProcessProvider:
         requirement = requirement_in(options, session.boot.env) if is_new else None
         return with_variables(context, self._gpus.variables(identity, requirement))
 
-    def _take_over(self, record: LeaseRecord, context: BootstrapContext, order: kept.Order) -> bool:
+    def _take_over(
+        self, record: LeaseIdentity, context: BootstrapContext, order: kept.StartSettings
+    ) -> bool:
         """Attach to the node's command if an earlier reconciler has started it.  Return False if
         there is nothing to attach to, so that the caller must start the command.
         """
@@ -665,7 +667,7 @@ class ProcessProvider:
         OPEN_FILES.release_all(self._instance)
 
 
-def _is_held(record: LeaseRecord) -> bool:
+def _is_held(record: LeaseIdentity) -> bool:
     """Return whether the reconciler that created the node's directory may still be using it."""
     if record.is_elsewhere:
         return True

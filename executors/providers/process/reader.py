@@ -11,9 +11,9 @@ from functools import partial
 from time import monotonic, sleep
 
 from cluster_reconciler.executors.log import logger
+from cluster_reconciler.executors.providers.process.idle_keepers import IdleKeepers
 from cluster_reconciler.executors.providers.process.processes import kill_leases
 from cluster_reconciler.executors.providers.process.session import BEAT_SECONDS, Session
-from cluster_reconciler.executors.providers.process.spares import Spares
 from cluster_reconciler.executors.providers.process.spawning import collect_left
 
 READ_BYTES = 64 * 1024
@@ -42,7 +42,7 @@ overloaded: while the node is starting, or while most nodes are silent.
 """
 
 
-class Reader:
+class KeeperReader:
     """Reads the messages of all local nodes' supervisors (keepers) in one thread.  The thread
     starts with the first call of `add`, and ends with `close`.
     """
@@ -53,9 +53,9 @@ class Reader:
         """What to call when each watched descriptor becomes readable."""
         self._wake_read, self._wake_write = os.pipe()
         self._watch(self._wake_read, lambda: None)
-        self.spares = Spares()
+        self.idle_keepers = IdleKeepers()
         self._fresh: list[Session] = []
-        """The sessions that were added since the thread's last pass."""
+        """The sessions that were added since the thread's last iteration."""
         self._heard: set[Session] = set()
         self._polled: set[Session] = set()
         """The sessions whose supervisor process must be polled for its exit, because it has no
@@ -64,7 +64,7 @@ class Reader:
         self._beating: set[Session] = set()
         self._count_at = 0.0
         self._has_news = False
-        """Whether the last pass of the loop read anything besides heartbeats."""
+        """Whether the last iteration of the loop read anything besides heartbeats."""
         self._ended: list[Session] = []
         """The sessions whose supervisor process has just exited, and whose end is not handled yet.
         """
@@ -145,7 +145,7 @@ class Reader:
         this process was suspended.
         """
         self._count_at = monotonic() + BEAT_SECONDS
-        self.spares.end()
+        self.idle_keepers.end()
         silent = sum(session.missed_beats >= MISSED_BEATS_MAX / 2 for session in self._beating)
         most_are_silent = silent > max(1, len(self._beating) // 2)
         for session in self._beating:
@@ -201,9 +201,9 @@ class Reader:
         """
         if not (self._read(session) and session.has_left_node):
             return
-        if session.may_hand_on() and self.spares.has_room():
+        if session.may_hand_on() and self.idle_keepers.has_room():
             self._unwatch(session.keeper.connection.fileno(), session.keeper.exited)
-            self.spares.add(session.keeper.hand_on(), session.kind, session.directory)
+            self.idle_keepers.add(session.keeper.hand_on(), session.kind, session.directory)
             self._ended.append(session)
         else:
             session.keeper.end()
@@ -249,7 +249,7 @@ class Reader:
     def _let_go(self) -> None:
         for session in (*self._fresh, *self._heard):
             self._forget(session)
-        self.spares.end(ends_all=True)
+        self.idle_keepers.end(ends_all=True)
         self._epoll.close()
         with self._lock:  # The thread can see `_closing` before `close` has written to the pipe.
             os.close(self._wake_read)

@@ -30,7 +30,7 @@ from cluster_reconciler.executors.providers.common.reporter import (
     life_end,
 )
 from cluster_reconciler.executors.providers.process.files import read_regular_file
-from cluster_reconciler.executors.providers.process.kept import Order, read_state
+from cluster_reconciler.executors.providers.process.kept import StartSettings, read_state
 from cluster_reconciler.executors.providers.process.processes import PROCESSES_FILE, parts_of
 from cluster_reconciler.executors.providers.process.spawning import KeeperProcess
 
@@ -58,7 +58,7 @@ class Session(KeeperReports):
         keeper: KeeperProcess,
         context: BootstrapContext,
         directory: str,
-        order: Order,
+        order: StartSettings,
         *,
         is_kept: bool,
     ) -> None:

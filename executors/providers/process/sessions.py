@@ -28,7 +28,7 @@ from cluster_reconciler.executors.providers.process import kept
 from cluster_reconciler.executors.providers.process.fork_client import inheritance
 from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
 from cluster_reconciler.executors.providers.process.processes import KILL_SECONDS, kill_lease
-from cluster_reconciler.executors.providers.process.reader import Reader
+from cluster_reconciler.executors.providers.process.reader import KeeperReader
 from cluster_reconciler.executors.providers.process.session import HELLO, Session, kept_hello, terms
 from cluster_reconciler.executors.providers.process.spawning import Launcher
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
@@ -108,7 +108,7 @@ class Sessions:
         self._stopping: dict[Session, float] = {}
         """The time at which each stopping session was asked to stop."""
         self.notices: Notices = NoNotices()
-        self._reader = Reader()
+        self._reader = KeeperReader()
         self._closed = False
 
     def get(self, identity: AttemptIdentity) -> Session | None:
@@ -136,13 +136,15 @@ class Sessions:
         with self._lock:
             self._latest.pop(identity, None)
 
-    def start(self, path: Path, context: BootstrapContext, spec: Spec, order: kept.Order) -> None:
+    def start(
+        self, path: Path, context: BootstrapContext, spec: Spec, order: kept.StartSettings
+    ) -> None:
         """Start a supervisor process for the node in `path`, or reuse an idle one, and send it the
         node's configuration.
         """
         kept.forget_start(path)
         kind = _kind_of(context.identity, spec) if context.identity in self.jobs else None
-        keeper = self._reader.spares.take(kind) or self._launcher.start(str(path))
+        keeper = self._reader.idle_keepers.take(kind) or self._launcher.start(str(path))
         spec = {**spec, "owner_pidfd": keeper.owner_pidfd, "may_stay": kind is not None}
         try:
             if is_kept := bool(self._unattended) or "life" in spec:
@@ -156,7 +158,11 @@ class Sessions:
             raise
 
     def attach(
-        self, path: Path, context: BootstrapContext, start: kept.Start, misfit: str | None = None
+        self,
+        path: Path,
+        context: BootstrapContext,
+        start: kept.KeeperStart,
+        misfit: str | None = None,
     ) -> Session | None:
         """Resume monitoring a node that an earlier reconciler started, by connecting to its
         supervisor process.  Return None if that process exited without starting a command.

@@ -18,12 +18,12 @@ from cluster_reconciler.executors.named_inputs import excluded_from_copy, link_i
 from cluster_reconciler.executors.node import files
 from cluster_reconciler.executors.node.globs import covers
 from cluster_reconciler.executors.node.keeper.logs import write_file
-from cluster_reconciler.executors.node.spoiled import RESTORED, Guard, prepare_restore
+from cluster_reconciler.executors.node.spoiled import RESTORED, FileGuard, prepare_restore
 from cluster_reconciler.executors.node.stable_paths import LINK
 from cluster_reconciler.executors.node.trees.delivery import CODE, INPUTS, deliver, delivered
 from cluster_reconciler.executors.node.trees.listing import Entry, Tree
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.common.options import OF_PROCESS, Options
+from cluster_reconciler.executors.providers.common.options import OF_PROCESS, ProviderOptions
 from cluster_reconciler.executors.providers.common.outputs import Transfer, fetched_in
 from cluster_reconciler.executors.providers.common.restoring import (
     guard_of,
@@ -47,7 +47,7 @@ _SHARED = threading.Lock()
 """The lock for writing into a `workdir`, which several nodes may share."""
 
 
-class ProcessOptions(Options, frozen=True):
+class ProcessOptions(ProviderOptions, frozen=True):
     """The settings that a user can choose for a group of local nodes, in `shape.options`."""
 
     opt_in = OF_PROCESS
@@ -127,7 +127,7 @@ class WorkingFolder:
             code.until_steady(partial(self._restore, session, life, guard))
         files.note_start(self._lease, lifecycle.outputs, is_setup=life.is_setup)
 
-    def _restore(self, session: BootstrapSessionSpec, life: LifeSpec, guard: Guard) -> None:
+    def _restore(self, session: BootstrapSessionSpec, life: LifeSpec, guard: FileGuard) -> None:
         if spoiled := prepare_restore(self._lease, self.path, guard):
             deliver(restoring_tree(life, spoiled), self._lease, self.path, "all", RESTORED)
             warn_of_restore(session, spoiled)

@@ -14,7 +14,7 @@ from typing import TypeVar
 T = TypeVar("T")
 
 
-class Clock:
+class WaitingClock:
     """Tells the real time, and waits in real time."""
 
     def monotonic(self) -> float:
@@ -30,7 +30,7 @@ class Clock:
         return asyncio.new_event_loop()
 
 
-current = Clock()
+current = WaitingClock()
 """The clock that all remote providers use.  Tests may replace it, but only while no provider
 exists.
 """

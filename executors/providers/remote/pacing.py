@@ -104,7 +104,7 @@ class Pacer:
             self.free_at = max(self.free_at, at)
 
 
-class Allowance:
+class CallAllowance:
     """Allows a burst of calls, and then one call every `seconds`.  The caller must hold a lock."""
 
     def __init__(self, seconds: float, at_once: int) -> None:

@@ -1,4 +1,4 @@
-"""Combines a `Runner` and a `Source` of machines into a complete `Provider`."""
+"""Combines a `Runner` and a `MachineSource` into a complete `Provider`."""
 
 import socket
 from collections.abc import Callable, Collection, Container, Mapping, Sequence
@@ -31,7 +31,7 @@ from cluster_reconciler.executors.providers.remote.agent.download import rescued
 from cluster_reconciler.executors.providers.remote.agent.exec import open_exec
 from cluster_reconciler.executors.providers.remote.agent.link import Message
 from cluster_reconciler.executors.providers.remote.agent.links import UnreadSink
-from cluster_reconciler.executors.providers.remote.agent.node import Node
+from cluster_reconciler.executors.providers.remote.agent.node import RemoteNode
 from cluster_reconciler.executors.providers.remote.agent.runner import (
     LOST_AFTER,
     Lookup,
@@ -44,7 +44,7 @@ from cluster_reconciler.executors.providers.remote.clock import wait_for_future
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import CheckedMachines
 from cluster_reconciler.executors.providers.remote.machines.cloud import Cloud
 from cluster_reconciler.executors.providers.remote.pacing import in_background
-from cluster_reconciler.executors.providers.run_lock import RunLock
+from cluster_reconciler.executors.providers.run_lock import RunFileLock
 from cluster_reconciler.executors.redaction.secret_references import HiddenValues
 from cluster_reconciler.executors.renting import (
     Alone,
@@ -84,7 +84,7 @@ from cluster_reconciler.messages.provider_lists import Supply
 LISTING_S = 30.0
 
 
-class Source(Protocol):
+class MachineSource(Protocol):
     """The interface through which a provider gets, tracks and releases machines, whether from a
     cloud, a scheduler or SSH hosts.
 
@@ -214,7 +214,7 @@ class MachinesProvider:
         self._leases = source.leases
         self._join(runner, source, checked.settle_time)
 
-    def _join(self, runner: Runner, source: Source, settle_time: timedelta) -> None:
+    def _join(self, runner: Runner, source: MachineSource, settle_time: timedelta) -> None:
         """Set the attributes that this class and all its subclasses need.  `source` supplies
         machines, and `runner` runs commands on them.
 
@@ -243,7 +243,7 @@ class MachinesProvider:
 
         self._links.run(change())
 
-    def lock_run(self, run_id: RunId) -> RunLock:
+    def lock_run(self, run_id: RunId) -> RunFileLock:
         """Take the lock that keeps a second reconciler from managing this run."""
         return self._ownership.lock_run(run_id)
 
@@ -420,7 +420,7 @@ class MachinesProvider:
         """Start a file sync with the node, and return a socket connected to it."""
         return self._open_exec(identity, request)
 
-    def _node(self, identity: AttemptIdentity) -> Node | None:
+    def _node(self, identity: AttemptIdentity) -> RemoteNode | None:
         return self._runner.nodes.get(self._task_machines.machine(identity))
 
     def _open_exec(self, identity: AttemptIdentity, request: Request | Sync) -> socket.socket:

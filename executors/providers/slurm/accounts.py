@@ -21,7 +21,7 @@ _LINE = re.compile(r"(?m)^(\d+)\|(\w+)[^|\n]*\|(\d+:\d+)\|([^|\n]*)\|([^|\n]*)\|
 """Matches a line in `_FORMAT`.  A state may go on, as in "CANCELLED by 1500"."""
 
 
-class Accounts:
+class JobAccounting:
     """Looks up jobs in Slurm's accounting, and remembers the answers.  Thread-safe."""
 
     def __init__(self, output: Callable[..., str], prefix: str) -> None:

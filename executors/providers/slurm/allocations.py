@@ -25,7 +25,7 @@ from cluster_reconciler.executors.providers.slurm.jobs import (
     NOTE,
     Job,
 )
-from cluster_reconciler.executors.providers.slurm.partitions import Hosts, of_partitions
+from cluster_reconciler.executors.providers.slurm.partitions import PartitionHosts, of_partitions
 from cluster_reconciler.messages import AttemptIdentity
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.shape import node_name
@@ -139,7 +139,7 @@ single-host jobs might still start.
 _LACKS_HOSTS = re.compile("ReqNodeNotAvail|NodeDown|Nodes required|Resources")
 
 
-class TooLarge(Exception):
+class GangTooLarge(Exception):
     """Raised when nodes that start together do not fit into one Slurm job.  No job was created, and
     the message says why.
     """
@@ -207,7 +207,7 @@ class Allocations:
         self,
         output: Callable[..., str],
         plain: Callable[[Job], Machine],
-        all_hosts: Callable[[], Sequence[Hosts]],
+        all_hosts: Callable[[], Sequence[PartitionHosts]],
     ) -> None:
         """Store the callbacks.  `output` runs a Slurm command, `plain` converts a single-host job
         into a `Machine`, and `all_hosts` lists the cluster's hosts.
@@ -234,7 +234,7 @@ class Allocations:
 
         One node submits on behalf of all: `tags` are its tags, and `words` are its `sbatch`
         options.  `starters` are optional scripts that start each node's command without a
-        reconciler.  Raises TooLarge if there are too many nodes for one job.
+        reconciler.  Raises GangTooLarge if there are too many nodes for one job.
         """
         offsets = ",".join(str(member.attempt - int(tags[ATTEMPT])) for member in members)
         tags = {**tags, GANG: offsets}
@@ -242,18 +242,20 @@ class Allocations:
         if starters:
             tags = {**tags, STARTER: starters[0].tag}
         if len(json.dumps(tags)) > COMMENT_MAX:
-            raise TooLarge("the comment of one job cannot name so many members")
+            raise GangTooLarge("the comment of one job cannot name so many members")
         if reason := self._too_large.get(options):
-            raise TooLarge(f"one job on {len(members)} hosts could not start ({reason})")
+            raise GangTooLarge(f"one job on {len(members)} hosts could not start ({reason})")
         most = self._most_hosts(words)
         if 0 < most < len(members):
-            raise TooLarge(f"it has {len(members)} members, and its partition only {most} hosts")
+            raise GangTooLarge(
+                f"it has {len(members)} members, and its partition only {most} hosts"
+            )
         try:
             job = sbatch(tags, options, starters)
         except ProviderError as error:
             if error.error.needs_user and members[1:]:
                 cause = error.cause_and_advice().cause
-                raise TooLarge(f"on {len(members)} hosts at once, {cause}") from error
+                raise GangTooLarge(f"on {len(members)} hosts at once, {cause}") from error
             raise
         self._options[job] = options
         return job

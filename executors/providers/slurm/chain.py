@@ -1,7 +1,7 @@
 """Submits and steers the Slurm jobs that run a reconciler, each of which is called a pass.
 
 All these jobs of a run have one name, by which they are found.  Up to two are queued: the next
-pass, and a spare that starts if that one is cancelled, killed or held.  Methods raise
+pass, and a backup that starts if that one is cancelled, killed or held.  Methods raise
 ProviderError.
 """
 
@@ -30,7 +30,7 @@ PROBED_FILE = "probed"
 """The file that the trial job creates as it ends, so that nobody has to poll Slurm for that."""
 CLEAR_S = 30.0
 LATE_S, CHECK_MINUTES = 300, 60
-"""A held pass never ends, so its spare also starts LATE_S after that pass's time, or else when an
+"""A held pass never ends, so its backup also starts LATE_S after that pass's time, or else when an
 awaited job has run for another CHECK_MINUTES.
 """
 _NEEDED = (
@@ -100,7 +100,7 @@ _FAULTS = {
 _CANNOT_RUN, _NO_ROOM = 11, 14
 
 
-class Trigger(NamedTuple):
+class PassTrigger(NamedTuple):
     """The events that start the next pass.  The first of them counts."""
 
     ends: tuple[str, ...] = ()
@@ -201,7 +201,7 @@ class Chain:
         job = self._queue((), "", seconds)
         self._queue([job], "", seconds)  # Some sites refuse to change a queued job.
 
-    def arm(self, trigger: Trigger, *, adds_spare: bool = False) -> None:
+    def arm(self, trigger: PassTrigger, *, adds_backup: bool = False) -> None:
         """Make sure that a pass is queued, and that `trigger` starts it."""
         jobs = self.jobs()
         queued = [job.id for job in self.passes(jobs) if job.state == "PENDING"]
@@ -211,12 +211,12 @@ class Chain:
             queued = [job for job in queued if job not in held]
         if not jobs.keys() >= {*trigger.ends, *trigger.starts}:
             # Slurm ignores or refuses a job that it has forgotten.
-            trigger = Trigger(seconds=trigger.earliest)
+            trigger = PassTrigger(seconds=trigger.earliest)
         dependency, seconds = trigger.dependency, trigger.seconds
         first = self._queue(queued[:1], dependency, trigger.earliest if dependency else seconds)
-        if adds_spare or queued[1:]:
+        if adds_backup or queued[1:]:
             with suppress(ProviderError):  # A limit on submitted jobs may leave no room.
-                # One job cannot wait for a time or a dependency, so the spare takes the time.
+                # One job cannot wait for a time or a dependency, so the backup takes the time.
                 if dependency and seconds is not None:
                     self._queue(queued[1:2], "", seconds)
                 elif trigger.ends:
@@ -232,7 +232,7 @@ class Chain:
         try:
             new = self._queue((), "", seconds)
         except Throttled:
-            self._cancel(old[1:])  # The spare makes room.
+            self._cancel(old[1:])  # The backup makes room.
             new = self._queue((), "", seconds)
         self.clear(keep=new)
 

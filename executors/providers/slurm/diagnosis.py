@@ -15,7 +15,7 @@ from cluster_reconciler.executors.providers.common.keeper_program import in_new_
 from cluster_reconciler.executors.providers.remote.transport.channel import last_line
 from cluster_reconciler.executors.providers.slurm import partitions, request
 from cluster_reconciler.executors.providers.slurm.clients import Clients, failure_of_sbatch
-from cluster_reconciler.executors.providers.slurm.limits import Limits
+from cluster_reconciler.executors.providers.slurm.limits import QueueLimits
 from cluster_reconciler.executors.providers.slurm.request import SlurmOptions
 from cluster_reconciler.executors.renting import Finding, failed_check
 from cluster_reconciler.messages import RunNodeGroupSpec
@@ -49,7 +49,7 @@ def findings(
     clients: Clients,
     groups: Sequence[RunNodeGroupSpec],
     words_of: Callable[[SlurmOptions], Sequence[str]],
-    all_hosts: Callable[[], Sequence[partitions.Hosts]],
+    all_hosts: Callable[[], Sequence[partitions.PartitionHosts]],
     *,
     python: str,
     state_dir: str,
@@ -89,7 +89,9 @@ def findings(
             yield _failed(topic, error)
 
 
-def why_never(clients: Clients, limits: Limits, options: SlurmOptions, words: Sequence[str]) -> str:
+def why_never(
+    clients: Clients, limits: QueueLimits, options: SlurmOptions, words: Sequence[str]
+) -> str:
     """Return why a job with the `sbatch` options `words` could never start, or "".
 
     Raises ProviderError if Slurm refuses the job, or cannot be asked.
@@ -136,7 +138,7 @@ def _as_queued(
 def _why_not_in(
     names: Sequence[str],
     clients: Clients,
-    limits: Limits,
+    limits: QueueLimits,
     options: SlurmOptions,
     words: Sequence[str],
 ) -> str:
@@ -159,7 +161,7 @@ def _commands(clients: Clients) -> Finding:
     return Finding("commands", "ok", text)
 
 
-def _check_time(options: SlurmOptions, hosts: Sequence[partitions.Hosts]) -> None:
+def _check_time(options: SlurmOptions, hosts: Sequence[partitions.PartitionHosts]) -> None:
     """Raise ProviderError if `time` exceeds the partition's limit.  Slurm would accept such a job,
     and never start it.
     """

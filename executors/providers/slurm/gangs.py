@@ -24,7 +24,7 @@ from cluster_reconciler.executors.providers.common.ownership import STARTER
 from cluster_reconciler.executors.providers.remote.batch.queue_poller import QueueRecord
 from cluster_reconciler.executors.providers.remote.machines.leases import Leases
 from cluster_reconciler.executors.providers.slurm.allocations import (
-    TooLarge,
+    GangTooLarge,
     machine_id,
     shared_job,
     size_of,
@@ -60,11 +60,11 @@ Submit = Callable[[Sequence[AttemptIdentity], Sequence[Starter]], str]
 job's id.
 
 `scripts` is empty, or has one script per node that starts its command without a reconciler.  The
-function raises TooLarge or ProviderError.
+function raises GangTooLarge or ProviderError.
 """
 
 
-class _Request(NamedTuple):
+class _GangRequest(NamedTuple):
     identity: AttemptIdentity
     spec: LogicalNodeSpec
     at: float
@@ -83,8 +83,8 @@ class Gangs:
         self._runner, self._expiry = leases.records.runner, leases.expiry
         self._starter = leases.orders.starter
         self._lock = threading.Lock()
-        self._requests: dict[tuple[RunId, LogicalNodeId], _Request] = {}
-        self._turns: dict[AttemptIdentity, Sequence[_Request]] = {}
+        self._requests: dict[tuple[RunId, LogicalNodeId], _GangRequest] = {}
+        self._turns: dict[AttemptIdentity, Sequence[_GangRequest]] = {}
         """Maps each node that is about to submit its gang's Slurm job to the machine requests of
         all members.
 
@@ -135,7 +135,7 @@ class Gangs:
             count = self._count(identity)
             if not count or not shares_job(spec.shape, spec.boot):
                 return None
-            return self._gather(_Request(identity, spec, monotonic()), count)
+            return self._gather(_GangRequest(identity, spec, monotonic()), count)
 
     def _has_machine(self, identity: AttemptIdentity) -> bool:
         """Return whether a shared Slurm job with a host for this node has already been submitted.
@@ -155,7 +155,7 @@ class Gangs:
         others = (record for record in records if record.machine and record.identity != identity)
         return [record for record in others if group_of(record.identity.node) == group]
 
-    def _gather(self, request: _Request, count: int) -> str | None:
+    def _gather(self, request: _GangRequest, count: int) -> str | None:
         run_id, node = request.identity.run_id, request.identity.node
         self._requests[run_id, node] = request
         members = []
@@ -190,7 +190,7 @@ class Gangs:
             tag = starters[0].tag if starters else ""
             try:
                 job = submit(members, starters)
-            except TooLarge as why:
+            except GangTooLarge as why:
                 text = (
                     f"each member of {group_of(identity.node)} gets a Slurm job of its own: {why}"
                 )
@@ -205,7 +205,7 @@ class Gangs:
         machine, record.starter_tag = claimed
         return machine
 
-    def _starters(self, members: Sequence[_Request]) -> Sequence[Starter]:
+    def _starters(self, members: Sequence[_GangRequest]) -> Sequence[Starter]:
         """Return one script per node, with which their shared Slurm job can start the nodes'
         commands while no reconciler is running.
 

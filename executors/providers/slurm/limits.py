@@ -32,12 +32,14 @@ _OF_A_JOB = "MaxTRES", "a job"
 _UNITS = {"K": 2.0**-10, "M": 1, "G": 2**10, "T": 2**20, "P": 2**30}
 
 
-class Limits:
+class QueueLimits:
     """Compares queued jobs with Slurm's limits, ignoring limits that cannot be read.
     Thread-safe."""
 
     def __init__(
-        self, output: Callable[..., str], all_hosts: Callable[[], Sequence[partitions.Hosts]]
+        self,
+        output: Callable[..., str],
+        all_hosts: Callable[[], Sequence[partitions.PartitionHosts]],
     ) -> None:
         self._output, self._all_hosts = output, all_hosts
         self._answers: dict[tuple[str, ...], tuple[float, str]] = {}

@@ -41,11 +41,11 @@ from cluster_reconciler.executors.providers.remote.machines.unfit_hosts import U
 from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
 from cluster_reconciler.executors.providers.remote.transport.host_names import parse_host
 from cluster_reconciler.executors.providers.slurm import allocations, diagnosis, jobs, partitions
-from cluster_reconciler.executors.providers.slurm.accounts import Accounts
+from cluster_reconciler.executors.providers.slurm.accounts import JobAccounting
 from cluster_reconciler.executors.providers.slurm.builds import LoginBuilds
 from cluster_reconciler.executors.providers.slurm.clients import Clients
 from cluster_reconciler.executors.providers.slurm.gangs import Gangs
-from cluster_reconciler.executors.providers.slurm.limits import Limits
+from cluster_reconciler.executors.providers.slurm.limits import QueueLimits
 from cluster_reconciler.executors.providers.slurm.records import Submissions
 from cluster_reconciler.executors.providers.slurm.request import (
     SlurmOptions,
@@ -173,14 +173,14 @@ class SlurmMachines:
             noun="job",
         )
         self.close = clients.close
-        self._limits = Limits(clients.output, self._all_hosts)
-        self.accounts = Accounts(clients.output, f"{self._prefix}cr-")
+        self._limits = QueueLimits(clients.output, self._all_hosts)
+        self.accounts = JobAccounting(clients.output, f"{self._prefix}cr-")
         self.keep_records = self._records.keep_ended
         self.gangs: Gangs | None = None
         self._allocations = allocations.Allocations(clients.output, self._machine, self._all_hosts)
         self._lock = threading.Lock()
         self._asking = threading.Lock()
-        self._hosts: tuple[float, list[partitions.Hosts]] | None = None
+        self._hosts: tuple[float, list[partitions.PartitionHosts]] | None = None
         self._listed: dict[str, jobs.Job] = {}
         self._listed_at: float | None = None
         self._needs_trial = False
@@ -312,7 +312,7 @@ class SlurmMachines:
         # Of several --nodes, sbatch keeps the last.
         return "--nodes=1", "--no-requeue", "--output=/dev/null", *given
 
-    def _all_hosts(self) -> Sequence[partitions.Hosts]:
+    def _all_hosts(self) -> Sequence[partitions.PartitionHosts]:
         with self._asking:
             if self._hosts is None or monotonic() > self._hosts[0] + HOSTS_S:
                 words = "sinfo", "--all", "--noheader", f"--format={partitions.FORMAT}"

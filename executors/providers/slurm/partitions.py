@@ -17,7 +17,7 @@ _SLICE = re.compile(r"\d+g[._]\d+gb", re.IGNORECASE)
 """Matches the name of a MIG slice of a GPU, as in "a100_3g.20gb"."""
 
 
-class Hosts(NamedTuple):
+class PartitionHosts(NamedTuple):
     """A set of identical hosts in one Slurm partition (job queue)."""
 
     partition: str
@@ -29,7 +29,7 @@ class Hosts(NamedTuple):
     features: list[str]
 
 
-def read(output: str) -> list[Hosts]:
+def read(output: str) -> list[PartitionHosts]:
     """Parse the output of `sinfo`, skipping other lines such as those from login scripts."""
     hosts = []
     for line in output.splitlines():
@@ -38,7 +38,9 @@ def read(output: str) -> list[Hosts]:
                 gpus = {kind: int(count) for kind, count in _GPUS.findall(gres)}
                 named = [] if features == "(null)" else features.split(",")
                 is_default = name.endswith("*")
-                hosts.append(Hosts(name.rstrip("*"), is_default, limit, int(number), gpus, named))
+                hosts.append(
+                    PartitionHosts(name.rstrip("*"), is_default, limit, int(number), gpus, named)
+                )
     return hosts
 
 
@@ -48,7 +50,7 @@ def settings(output: str) -> dict[str, dict[str, str]]:
     return {row["PartitionName"]: row for row in rows if "PartitionName" in row}
 
 
-def of_partitions(hosts: Sequence[Hosts], names: str) -> list[Hosts]:
+def of_partitions(hosts: Sequence[PartitionHosts], names: str) -> list[PartitionHosts]:
     """Return the entries of `hosts` that belong to the Slurm partitions in `names`, a
     comma-separated list.  An empty `names` means the default partition.
     """
@@ -59,7 +61,9 @@ def of_partitions(hosts: Sequence[Hosts], names: str) -> list[Hosts]:
     ]
 
 
-def time_above_limit(hosts: Sequence[Hosts], names: str, time: str, seconds: int | None) -> str:
+def time_above_limit(
+    hosts: Sequence[PartitionHosts], names: str, time: str, seconds: int | None
+) -> str:
     """Return an error message if a job asks for more time than any of the Slurm partitions in
     `names` allows.  Otherwise return "".
 
@@ -79,7 +83,7 @@ def time_above_limit(hosts: Sequence[Hosts], names: str, time: str, seconds: int
 
 
 def name_of_model(
-    hosts: Sequence[Hosts], partition: str, model: str, count: int
+    hosts: Sequence[PartitionHosts], partition: str, model: str, count: int
 ) -> tuple[str, str]:
     """Return the name by which a Slurm job can request this GPU model.
 

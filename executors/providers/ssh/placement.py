@@ -18,7 +18,7 @@ from cluster_reconciler.executors.machines import NoRoom
 from cluster_reconciler.executors.node.directories import NEXT, next_of
 from cluster_reconciler.executors.node.protocol import NodeDirectoryInfo
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.common.options import OF_SSH, Options
+from cluster_reconciler.executors.providers.common.options import OF_SSH, ProviderOptions
 from cluster_reconciler.executors.providers.common.ownership import NODE, OWNER, RUN
 from cluster_reconciler.executors.providers.remote.agent.link import Message, Unreachable, happens
 from cluster_reconciler.executors.providers.remote.agent.outage_timeout import RECONNECT_S
@@ -47,7 +47,7 @@ bounds, all waiting nodes together make about ASKS_A_SECOND tries per second.
 """
 
 
-class SshOptions(Options, frozen=True):
+class SshOptions(ProviderOptions, frozen=True):
     """The keys of `shape.options` that affect the choice of a host."""
 
     opt_in = OF_SSH
@@ -76,7 +76,7 @@ class NoSlot(NoRoom):
 
 
 class Placement:
-    """Assigns each node to an SSH host that has spare capacity.
+    """Assigns each node to an SSH host that has free capacity.
 
     Use it only on the event loop that handles all connections (see `Links`).
     """

@@ -19,7 +19,13 @@ from cluster_reconciler.executors.fleet import (
     HostState,
     SshHost,
 )
-from cluster_reconciler.executors.outages import DECLARE_GONE, GivenUp, Login, Silence, Unchecked
+from cluster_reconciler.executors.outages import (
+    DECLARE_GONE,
+    GivenUp,
+    HostLogin,
+    Silence,
+    Unchecked,
+)
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.abandoned import (
     given_up,
@@ -40,7 +46,7 @@ from cluster_reconciler.executors.providers.remote.agent.runner import (
     checked_settings,
 )
 from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
-from cluster_reconciler.executors.providers.run_lock import RunLock
+from cluster_reconciler.executors.providers.run_lock import RunFileLock
 from cluster_reconciler.executors.providers.ssh.host_list import (
     HostEntry,
     HostsError,
@@ -50,7 +56,7 @@ from cluster_reconciler.executors.providers.ssh.host_list import (
 )
 from cluster_reconciler.executors.providers.ssh.host_pool import LISTING_S, Host, HostPool
 from cluster_reconciler.executors.providers.ssh.placement import SshOptions
-from cluster_reconciler.executors.providers.ssh.source import Hosts
+from cluster_reconciler.executors.providers.ssh.source import SshHosts
 from cluster_reconciler.executors.providers.ssh.sweep import await_removals, kept_on
 from cluster_reconciler.executors.renting import Finding, Offer, Spending
 from cluster_reconciler.executors.text import nearest, quoted, some
@@ -116,13 +122,13 @@ class SshProvider(MachinesProvider):
         )
         settings = replace(settings, shares_hosts=True)
         runner = Runner(kind or "machines", settings, copy=copy, run_name=run_name, owner=owner)
-        self._hosts = source = Hosts(listed, written, runner)
+        self._hosts = source = SshHosts(listed, written, runner)
         self._pool, self._placement, self._gpus = source.pool, source.placement, source.gpus
         self._join(runner, source, timedelta(0))
 
     # -- the run ----------------------------------------------------------------------------------
 
-    def lock_run(self, run_id: RunId) -> RunLock:
+    def lock_run(self, run_id: RunId) -> RunFileLock:
         """Take the lock that lets only one reconciler manage the run, and return it.
 
         The run may have nodes from a previous reconciler, so also load how long those nodes were
@@ -276,7 +282,7 @@ class SshProvider(MachinesProvider):
         """
         return directory.tags.get(OWNER) == self._ownership.owner
 
-    def tries(self, login: Login) -> bool:
+    def tries(self, login: HostLogin) -> bool:
         """Return whether this provider is connected, or is trying to connect, to the host that
         `login` describes.
 

@@ -19,11 +19,15 @@ from cluster_reconciler.executors.provider import (
     Wait,
 )
 from cluster_reconciler.executors.providers.common.ownership import DIGEST, Ownership
-from cluster_reconciler.executors.providers.gpus.choice import Requirement, fitting, requirement_of
+from cluster_reconciler.executors.providers.gpus.choice import (
+    GpuRequirement,
+    fitting,
+    requirement_of,
+)
 from cluster_reconciler.executors.providers.gpus.queue import GpuQueue
 from cluster_reconciler.executors.providers.gpus.sites import Capacities
 from cluster_reconciler.executors.providers.remote.agent.gpus import HostSite, NodeGpus
-from cluster_reconciler.executors.providers.remote.agent.node import Node
+from cluster_reconciler.executors.providers.remote.agent.node import RemoteNode
 from cluster_reconciler.executors.providers.remote.agent.runner import Lookup, Runner
 from cluster_reconciler.executors.providers.remote.transport.host_names import parse_host
 from cluster_reconciler.executors.providers.ssh.host_pool import HostPool
@@ -128,12 +132,12 @@ class SlotRecord(Struct):
     was_looked_up: bool = False
 
 
-class Hosts:
+class SshHosts:
     """Supplies "machines" for nodes from a list of existing SSH hosts.  Where a cloud would create
     a machine, this class reserves room for one node on a host.
 
-    It implements the `Source` protocol.  Any thread may call the methods, but calls with the same
-    `identity` must not overlap.
+    It implements the `MachineSource` protocol.  Any thread may call the methods, but calls with the
+    same `identity` must not overlap.
     """
 
     def __init__(self, listed: dict[str, SshHost], slots: int | None, runner: Runner) -> None:
@@ -418,7 +422,7 @@ class Hosts:
             self._links.run(node.show_silence())
         return EndpointLookup()
 
-    def _node(self, identity: AttemptIdentity, machine: str) -> Node | None:
+    def _node(self, identity: AttemptIdentity, machine: str) -> RemoteNode | None:
         """Return the object that controls this node on its SSH host, creating the object if needed.
 
         Return None if the node's directory does not exist.  `machine` names it, as
@@ -440,7 +444,7 @@ class Hosts:
         configure = partial(self._configure, record.spec)
         return self._runner.add(identity, record.spec, address, earlier, configure)
 
-    def _configure(self, spec: LogicalNodeSpec | None, node: Node) -> None:
+    def _configure(self, spec: LogicalNodeSpec | None, node: RemoteNode) -> None:
         host = node.link.name
         options = SshOptions.of(spec.shape.options if spec else {})
         requirement = requirement_of(spec) if spec else None
@@ -455,21 +459,21 @@ class Hosts:
         if self.pool.mark_of(host) == "gone":
             node.timeout.give_up()
 
-    def _fitting(self, choice: str, requirement: Requirement | None) -> list[str]:
+    def _fitting(self, choice: str, requirement: GpuRequirement | None) -> list[str]:
         """Return the hosts that could run a node, ignoring what is running on them now.
 
         A host must match `choice`, which is the `hosts` setting of the node's group.  It must also
         have the GPUs that `requirement` asks for, if any.
         """
 
-        def has_gpus(name: str, requirement: Requirement) -> bool:
+        def has_gpus(name: str, requirement: GpuRequirement) -> bool:
             survey = self.gpus.surveys.last(HostSite(self._links, self.pool.hosts[name].link))
             return survey is not None and len(fitting(requirement, survey)) >= requirement.count
 
         chosen = self.placement.chosen(choice)
         return [host for host in chosen if not requirement or has_gpus(host, requirement)]
 
-    def _node_unless_gone(self, identity: AttemptIdentity, machine: str) -> Node | None:
+    def _node_unless_gone(self, identity: AttemptIdentity, machine: str) -> RemoteNode | None:
         """Return the object that controls this node on its SSH host, or None if the node no longer
         exists.
 

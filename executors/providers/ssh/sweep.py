@@ -5,10 +5,10 @@ import threading
 from collections.abc import Collection
 from contextlib import suppress
 
-from cluster_reconciler.executors.outages import GivenUp, Login
+from cluster_reconciler.executors.outages import GivenUp, HostLogin
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.abandoned import Abandoned
-from cluster_reconciler.executors.providers.remote.agent.link import Link, Settings
+from cluster_reconciler.executors.providers.remote.agent.link import Link, LinkSettings
 from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.transport.host_names import parse_host
 
@@ -29,9 +29,9 @@ def sweep(given_up: Collection[GivenUp], seconds: float, stop: threading.Event) 
     `stop` ends the waiting early.
     """
 
-    async def sweep_host(login: Login) -> list[str]:
+    async def sweep_host(login: HostLogin) -> list[str]:
         with suppress(ProviderError, ValueError):  # The host's nodes stay recorded for a retry.
-            settings = Settings(login.python, login.ssh_config, login.state_dir, 0.0, 0.0)
+            settings = LinkSettings(login.python, login.ssh_config, login.state_dir, 0.0, 0.0)
             abandoned = Abandoned(login)
             link = Link(
                 parse_host(login.host), settings, lambda changed: abandoned.reload(changed.machine)

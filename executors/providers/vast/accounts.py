@@ -18,14 +18,14 @@ from msgspec import Struct
 from cluster_reconciler.executors.node.trust import make_private
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
-from cluster_reconciler.executors.providers.vast.api import USER_S, Api, Refused, text
+from cluster_reconciler.executors.providers.vast.api import USER_S, Api, VastRefused, text
 from cluster_reconciler.executors.synced import write_synced
 
 USER = "/api/v0/users/current/"
 TIMEOUT_S, AGAIN_S = 5.0, 600.0
 
 
-class Note(Struct, frozen=True):
+class AccountNote(Struct, frozen=True):
     """Records which Vast.ai account and API key a rented machine belongs to.  It is saved on disk
     until the machine is destroyed.
     """
@@ -54,9 +54,12 @@ class Accounts:
     def keep(self, machine: str) -> None:
         """Record that the current API key can see this machine.  Write errors are ignored."""
         with self._lock, suppress(OSError):
-            old = self.note(machine) or Note(self._key)
+            old = self.note(machine) or AccountNote(self._key)
             self._own_keys.add(old.key)
-            note, file = Note(self._key, self._account or old.account), self._folder / machine
+            note, file = (
+                AccountNote(self._key, self._account or old.account),
+                self._folder / machine,
+            )
             if machine not in self._gone and (note != old or not file.exists()):
                 make_private(self._folder)
                 new = file.with_suffix(".new")
@@ -110,12 +113,12 @@ class Accounts:
             self._gone.add(machine)
             (self._folder / machine).unlink()
 
-    def note(self, machine: str) -> Note | None:
+    def note(self, machine: str) -> AccountNote | None:
         """Read the file that records which account rented the machine, or return None if there is
         none.  It is not cached, because the user may delete it.
         """
         with suppress(OSError, msgspec.DecodeError):
-            return msgspec.json.decode((self._folder / machine).read_bytes(), type=Note)
+            return msgspec.json.decode((self._folder / machine).read_bytes(), type=AccountNote)
         return None
 
     def _own_account(self) -> str:
@@ -127,6 +130,6 @@ class Accounts:
             if not self._account:
                 self._account = text(self._api.ask("GET", USER, penalty=0, timeout=TIMEOUT_S), "id")
         except ProviderError as error:
-            if not (isinstance(error, Refused) or error.error.needs_user):
+            if not (isinstance(error, VastRefused) or error.error.needs_user):
                 raise
         return self._account

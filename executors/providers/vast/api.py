@@ -12,7 +12,7 @@ from typing import Any
 import httpx
 
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.vast.limits import Limits
+from cluster_reconciler.executors.providers.vast.limits import RateLimits
 from cluster_reconciler.executors.redaction.secret_references import mask
 from cluster_reconciler.messages import Disposition
 
@@ -39,7 +39,7 @@ _KEY_FILE, _SESSION_FILE = "vast_api_key", "vast_tfa_key"
 _NOT_SENT = httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout, httpx.ProxyError
 
 
-class Refused(ProviderError):
+class VastRefused(ProviderError):
     """Raised when Vast.ai explicitly refuses a request, which then has had no effect."""
 
     status = 0
@@ -100,7 +100,7 @@ class Api:
         limits = httpx.Limits(max_keepalive_connections=0)
         self._client = httpx.Client(limits=limits)
         self.close = self._client.close
-        self._limits = Limits()
+        self._limits = RateLimits()
 
     def session(self) -> str:
         """Return the session key that `vastai tfa login` saved after a two-factor login, or "" if
@@ -241,7 +241,7 @@ class Api:
             return unknown
         else:
             needs_user = status == httpx.codes.FORBIDDEN
-            refused = Refused(f"Vast.ai refuses the request ({words})", needs_user=needs_user)
+            refused = VastRefused(f"Vast.ai refuses the request ({words})", needs_user=needs_user)
             refused.status, refused.words = status, words
             return refused
         return ProviderError(text, retry_after=USER_S, needs_user=True, advice=advice)

@@ -22,7 +22,7 @@ ended.  One long sleep could overshoot, because timers pause while this computer
 """
 
 
-class Limits:
+class RateLimits:
     """Tracks for how long each API endpoint is rate-limited.  Thread-safe."""
 
     def __init__(self) -> None:

@@ -25,16 +25,16 @@ from cluster_reconciler.executors.providers.vast.api import (
     LASTING_KEY,
     USER_S,
     Api,
-    Refused,
     Row,
     UnknownAnswer,
+    VastRefused,
     number,
     rows_of,
     unclear,
     words_of,
 )
 from cluster_reconciler.executors.providers.vast.instances import Instances
-from cluster_reconciler.executors.providers.vast.market import BID, OFFERS_MAX, Market
+from cluster_reconciler.executors.providers.vast.market import BID, OFFERS_MAX, VastMarket
 from cluster_reconciler.executors.providers.vast.requirements import Requirements, requirements_of
 from cluster_reconciler.executors.renting import FEW_OFFERS, Finding, Offer, failed_check
 from cluster_reconciler.messages import DesiredNodeShape, RunNodeGroupSpec
@@ -101,7 +101,7 @@ class VastMachines:
             self_destruct=start.self_destruct(api.url),
             self_stop=start.self_stop(api.url),
         )
-        self._market = Market(api, rate_factor)
+        self._market = VastMarket(api, rate_factor)
         has_login = bool(api.image_login)
         self.instances = Instances(key[0], load_timeout, settle_time, has_login=has_login)
         self._accounts = Accounts(api)
@@ -152,7 +152,7 @@ class VastMachines:
         path = f"/api/v0/asks/{order.offer.id}/"
         try:
             answer = self._api.ask("PUT", path, body=self._request(order), penalty=self._penalty)
-        except Refused as refused:
+        except VastRefused as refused:
             is_outbid = offer.is_spot and "invalid_price" in refused.words
             if refused.status == 410 or "no_such_ask" in refused.words or is_outbid:
                 raise OfferGone(f"somebody else has taken offer {offer.id}") from None
@@ -167,7 +167,7 @@ class VastMachines:
         self._accounts.keep(made)
         return made
 
-    def _bad_offer(self, order: Order, refused: Refused) -> OfferGone:
+    def _bad_offer(self, order: Order, refused: VastRefused) -> OfferGone:
         """Build the error for a refused rental.
 
         Vast.ai does not say whether the offer or our settings are at fault.  The error blames the
@@ -288,7 +288,7 @@ class VastMachines:
         try:
             self._api.do("POST", f"/api/v0/instances/{machine}/ssh/", body, 0, ATTACH_TIMEOUT_S)
         except ProviderError as error:
-            words = error.words if isinstance(error, Refused | UnknownAnswer) else ""
+            words = error.words if isinstance(error, VastRefused | UnknownAnswer) else ""
             if _MISSING.search(words):  # The listed machine does not exist yet, or is gone.
                 return
             if "already" not in words:
@@ -314,7 +314,7 @@ class VastMachines:
         penalty = 2 * self.traits.pace.destroy
         try:
             self._api.do("DELETE", path, {}, penalty)
-        except Refused as refused:
+        except VastRefused as refused:
             if not (_MISSING.search(refused.words) or self._is_missing(path)):
                 raise
             self._accounts.check([machine])

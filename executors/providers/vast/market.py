@@ -18,7 +18,7 @@ from cluster_reconciler.executors.providers.vast.api import (
     text,
 )
 from cluster_reconciler.executors.providers.vast.requirements import (
-    Requirement,
+    OfferRequirement,
     Requirements,
     spellings,
 )
@@ -46,7 +46,7 @@ It is added to searches by CUDA version, because Vast.ai has otherwise hidden th
 _HOURS_A_MONTH = 720
 
 
-class Market:
+class VastMarket:
     """Searches Vast.ai for offers within its rate limit, and explains empty results.
     Thread-safe."""
 
@@ -97,7 +97,11 @@ class Market:
         return offers
 
     def _search(
-        self, requirements: Requirements, model: str, conditions: Sequence[Requirement], limit: int
+        self,
+        requirements: Requirements,
+        model: str,
+        conditions: Sequence[OfferRequirement],
+        limit: int,
     ) -> list[Row]:
         query: dict[str, object] = {
             "type": "bid" if requirements.is_spot else "ondemand",
@@ -206,7 +210,7 @@ def _completed(row: Row, requirements: Requirements) -> Row:
     }
 
 
-def _unmet(row: Row, requirements: Requirements) -> list[Requirement]:
+def _unmet(row: Row, requirements: Requirements) -> list[OfferRequirement]:
     """Return the requirements that an offer fails.  They are checked locally because Vast.ai may
     ignore a search filter.
     """

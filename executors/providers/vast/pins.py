@@ -53,14 +53,14 @@ def shape_to_rent(shape: DesiredNodeShape, boot: BootSpec) -> DesiredNodeShape:
     return replace(shape, options=shape.options | needs)
 
 
-def pins_in(packed: requirements.Packed, image: str, env: Mapping[str, str]) -> Pins:
+def pins_in(packed: requirements.PackedEnvironment, image: str, env: Mapping[str, str]) -> Pins:
     """Return what the files need if they are installed in this image, with these variables."""
     indexes = " ".join(value for name, value in env.items() if _INDEX_VARIABLE.fullmatch(name))
     return _pins(packed, image, indexes)
 
 
 @lru_cache(maxsize=8)  # Every node asks, each time that it looks for an offer.
-def _pins(packed: requirements.Packed, image: str, indexes: str) -> Pins:
+def _pins(packed: requirements.PackedEnvironment, image: str, indexes: str) -> Pins:
     lines = [*_lines(packed)]
     options = (line for line in lines if line.startswith("-"))
     builds = _INDEX.findall(" ".join([indexes, *options]))
@@ -83,7 +83,7 @@ def _pins(packed: requirements.Packed, image: str, indexes: str) -> Pins:
     return Pins(max(releases), of_torch, is_unpinned)
 
 
-def _lines(packed: requirements.Packed) -> Iterator[str]:
+def _lines(packed: requirements.PackedEnvironment) -> Iterator[str]:
     """Yield the requirements that may apply on Linux, in lower case and without markers."""
     data = zlib.decompress(base64.b64decode(packed.data))
     files = msgspec.json.decode(data, type=dict[str, bytes])

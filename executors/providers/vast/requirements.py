@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common import locations, resources
-from cluster_reconciler.executors.providers.common.options import OF_CLOUDS, Options
+from cluster_reconciler.executors.providers.common.options import OF_CLOUDS, ProviderOptions
 from cluster_reconciler.executors.providers.gpus.key import EXPECTED, is_named, model_in, parse_gpus
 from cluster_reconciler.executors.providers.vast import cuda
 from cluster_reconciler.messages import DesiredNodeShape
@@ -66,7 +66,7 @@ _FORMS = (
 """
 
 
-class VastOptions(Options, frozen=True):
+class VastOptions(ProviderOptions, frozen=True):
     """The keys of `shape.options` that the Vast.ai provider uses."""
 
     opt_in = OF_CLOUDS
@@ -87,7 +87,7 @@ class VastOptions(Options, frozen=True):
     """These two are in no spec.  `pins.py` adds them for a search."""
 
 
-class Requirement(Struct, frozen=True):
+class OfferRequirement(Struct, frozen=True):
     """One condition that a Vast.ai offer must meet, such as having at least 4 CPUs."""
 
     key: str
@@ -117,8 +117,8 @@ class Requirement(Struct, frozen=True):
 
 
 _USUAL = (
-    Requirement("gpu without a model (NVIDIA only)", "gpu_arch", "eq", "nvidia"),
-    Requirement("gpu without a model (x86-64 only)", "cpu_arch", "eq", "amd64"),
+    OfferRequirement("gpu without a model (NVIDIA only)", "gpu_arch", "eq", "nvidia"),
+    OfferRequirement("gpu without a model (x86-64 only)", "cpu_arch", "eq", "amd64"),
 )
 """The requirements for an NVIDIA GPU and an x86-64 CPU, which most images need.  They are dropped
 if the user names a GPU model.
@@ -134,7 +134,7 @@ class Requirements(Struct, frozen=True):
     ports: tuple[int, ...]
     is_spot: bool
     max_price: float
-    conditions: tuple[Requirement, ...]
+    conditions: tuple[OfferRequirement, ...]
     others: tuple["Requirements", ...] = ()
     """The extra Vast.ai searches to run when the group accepts several kinds of GPU, and one search
     cannot cover them all.
@@ -221,7 +221,7 @@ def spellings(model: str) -> list[str]:
     return [*dict.fromkeys((given, given.upper(), *fitting))]
 
 
-def _memory_in(model: str) -> tuple[Requirement, ...]:
+def _memory_in(model: str) -> tuple[OfferRequirement, ...]:
     """Return search conditions for the memory size in a GPU model such as "A100 80GB".  They are
     needed because Vast.ai's model names do not include the memory.
     """
@@ -231,22 +231,24 @@ def _memory_in(model: str) -> tuple[Requirement, ...]:
         return ()
     if most == math.inf:
         least = model_in(model).memory_gb * 1024 * GPU_RAM_SHARE
-        return (Requirement(key, "gpu_ram", "gte", least),)
-    return Requirement(key, "gpu_ram", "gte", least), Requirement(key, "gpu_ram", "lte", most)
+        return (OfferRequirement(key, "gpu_ram", "gte", least),)
+    return OfferRequirement(key, "gpu_ram", "gte", least), OfferRequirement(
+        key, "gpu_ram", "lte", most
+    )
 
 
-def _location_requirements(options: VastOptions) -> Iterator[Requirement]:
+def _location_requirements(options: VastOptions) -> Iterator[OfferRequirement]:
     if options.rent_location:
         written = " ".join(options.rent_location)
         try:
             codes = locations.countries(options.rent_location)
         except ValueError as error:
             raise _wrong("location", str(error), written) from None
-        yield Requirement(f"location ({written})", "geolocation", "in", tuple(sorted(codes)))
+        yield OfferRequirement(f"location ({written})", "geolocation", "in", tuple(sorted(codes)))
     if hosts := options.rent_exclude_hosts:
         if expected := next(filter(None, map(expected_host, hosts)), None):
             raise _wrong("exclude_hosts", expected, " ".join(hosts))
-        yield Requirement("exclude_hosts", "machine_id", "notin", tuple(map(int, hosts)))
+        yield OfferRequirement("exclude_hosts", "machine_id", "notin", tuple(map(int, hosts)))
 
 
 def expected_host(text: str) -> str | None:
@@ -254,7 +256,7 @@ def expected_host(text: str) -> str | None:
     return None if re.fullmatch("[0-9]{1,18}", text) else "the number of a host, as `offers` shows"
 
 
-def _image_requirements(image: str, options: VastOptions, model: str) -> Iterator[Requirement]:
+def _image_requirements(image: str, options: VastOptions, model: str) -> Iterator[OfferRequirement]:
     """Yield the conditions under which a host can run the CUDA release in the image's tag.
 
     `min_cuda` overrides the tag, because `setup` may install the libraries of another release.
@@ -264,9 +266,11 @@ def _image_requirements(image: str, options: VastOptions, model: str) -> Iterato
     given = positive(options.min_cuda) or release[0]
     lowest, highest = min(release[0], given), max(release[1], given)
 
-    def needs(what: str, field: str, operator: Literal["gte", "lte"], value: float) -> Requirement:
+    def needs(
+        what: str, field: str, operator: Literal["gte", "lte"], value: float
+    ) -> OfferRequirement:
         key = f"image (CUDA {lowest} needs {what}; min_cuda overrides the tag)"
-        return Requirement(key, field, operator, value, for_image=what)
+        return OfferRequirement(key, field, operator, value, for_image=what)
 
     if not options.min_cuda:
         yield needs(f"a driver for CUDA {lowest}", "cuda_max_good", "gte", lowest)
@@ -277,7 +281,7 @@ def _image_requirements(image: str, options: VastOptions, model: str) -> Iterato
     if needs_newer and oldest and oldest[0] < capability:
         what = f"{name} or later"
         key = f"image (PyTorch for CUDA {lowest} needs {what}, unless gpu names a model)"
-        yield Requirement(key, "compute_cap", "gte", capability, for_image=what)
+        yield OfferRequirement(key, "compute_cap", "gte", capability, for_image=what)
     elif oldest:
         capability, name = oldest
         yield needs(f"{name} or later", "compute_cap", "gte", capability)
@@ -287,7 +291,7 @@ def _image_requirements(image: str, options: VastOptions, model: str) -> Iterato
         yield needs(f"a GPU before {name}", "compute_cap", "lte", capability - 1)
 
 
-def _package_requirements(options: VastOptions, model: str) -> Iterator[Requirement]:
+def _package_requirements(options: VastOptions, model: str) -> Iterator[OfferRequirement]:
     """Yield the conditions under which a host can run the CUDA of `requirements` and `min_cuda`."""
     if _AMD.search(model):
         return
@@ -296,30 +300,32 @@ def _package_requirements(options: VastOptions, model: str) -> Iterator[Requirem
     # Most code runs on any driver of its major release, so within that `min_cuda` decides.
     if int(pinned) > int(given):
         key = f"requirements (they need a driver for CUDA {pinned})"
-        yield Requirement(key, "cuda_max_good", "gte", pinned)
+        yield OfferRequirement(key, "cuda_max_good", "gte", pinned)
     if oldest := cuda.oldest_gpu(pinned):
         capability, name = oldest
         key = f"requirements (CUDA {pinned} needs {name} or later)"
-        yield Requirement(key, "compute_cap", "gte", capability)
+        yield OfferRequirement(key, "compute_cap", "gte", capability)
     if model:
         return
     unless = "unless gpu names a model"
     if oldest := cuda.oldest_gpu(given):
         capability, name = oldest
         key = f"min_cuda (CUDA {given} needs {name} or later, {unless})"
-        yield Requirement(key, "compute_cap", "gte", capability)
+        yield OfferRequirement(key, "compute_cap", "gte", capability)
     if of_torch := positive(options.pinned_torch_cuda):
         since, capability, name = cuda.OLDEST_FOR_PYTORCH
         if of_torch >= since:
             key = f"requirements (PyTorch for CUDA {of_torch} needs {name} or later, {unless})"
-            yield Requirement(key, "compute_cap", "gte", capability)
+            yield OfferRequirement(key, "compute_cap", "gte", capability)
         if unknown := cuda.first_unknown_gpu(of_torch):
             capability, name = unknown
             key = f"requirements (PyTorch for CUDA {of_torch} needs a GPU before {name}, {unless})"
-            yield Requirement(key, "compute_cap", "lte", capability - 1)
+            yield OfferRequirement(key, "compute_cap", "lte", capability - 1)
 
 
-def _floors(shape: DesiredNodeShape, options: VastOptions, model: str) -> Iterator[Requirement]:
+def _floors(
+    shape: DesiredNodeShape, options: VastOptions, model: str
+) -> Iterator[OfferRequirement]:
     """Yield search conditions that exclude barely usable machines, such as a default minimum for
     reliability and for bandwidth.
 
@@ -336,30 +342,30 @@ def _floors(shape: DesiredNodeShape, options: VastOptions, model: str) -> Iterat
         ("min_cuda", "cuda_max_good", 12.1, options.min_cuda or _AMD.search(model)),
     ):
         if not is_lifted:
-            yield Requirement(f"{key} = {least:g}", field, "gte", least, f"a lower {key}")
+            yield OfferRequirement(f"{key} = {least:g}", field, "gte", least, f"a lower {key}")
     if shape.min_reliability is None or shape.min_reliability >= RELIABILITY:
         key, how = '"no deverified host"', "a lower min_reliability"
-        yield Requirement(key, "verification", "notin", ("deverified",), how)
+        yield OfferRequirement(key, "verification", "notin", ("deverified",), how)
     least = resources.least(resources.memory, options.memory)
     memory, how = (options.memory, "") if least else (MEMORY, "a lower memory")
     mib = resources.memory(memory) / 1024**2 * RAM_SHARE
-    yield Requirement(f'memory = "{memory}"', "cpu_ram", "gte", mib, how)
+    yield OfferRequirement(f'memory = "{memory}"', "cpu_ram", "gte", mib, how)
     given = _number("max_traffic_price", options.rent_max_traffic_price)
     most = given or MAX_TRAFFIC_PRICE
     how = "" if given else "a higher max_traffic_price"
     for field in ("inet_down_cost", "inet_up_cost"):
-        yield Requirement(f"max_traffic_price = {most:g}", field, "lte", most, how)
+        yield OfferRequirement(f"max_traffic_price = {most:g}", field, "lte", most, how)
 
 
 def _conditions(
     shape: DesiredNodeShape, options: VastOptions, gpus: int, disk: int, ports: int, price: float
-) -> Iterator[Requirement]:
+) -> Iterator[OfferRequirement]:
     if price < math.inf:
-        yield Requirement(f"max_price = {price:g}", "dph_total", "lte", price)
+        yield OfferRequirement(f"max_price = {price:g}", "dph_total", "lte", price)
     if gpus:
-        yield Requirement(f"the number of GPUs ({gpus})", "num_gpus", "eq", gpus)
+        yield OfferRequirement(f"the number of GPUs ({gpus})", "num_gpus", "eq", gpus)
     if shape.require_verified:
-        yield Requirement("require_verified = true", "verified", "eq", True)
+        yield OfferRequirement("require_verified = true", "verified", "eq", True)
     cpus = resources.least(resources.cpus, options.cpus)
     for key, field, least in (
         ("disk", "disk_space", disk),
@@ -371,10 +377,10 @@ def _conditions(
         ("min_cuda", "cuda_max_good", _number("min_cuda", options.min_cuda)),
     ):
         if least:
-            yield Requirement(f"{key} = {least:g}", field, "gte", least)
+            yield OfferRequirement(f"{key} = {least:g}", field, "gte", least)
     seconds = _number("min_duration", options.min_duration) or DURATION_S
-    yield Requirement(f'min_duration = "{seconds / 3600:g}h"', "duration", "gte", seconds)
-    yield Requirement(
+    yield OfferRequirement(f'min_duration = "{seconds / 3600:g}h"', "duration", "gte", seconds)
+    yield OfferRequirement(
         f"the open ports ({ports + 1} with SSH)", "direct_port_count", "gte", ports + 1
     )
 

@@ -14,10 +14,10 @@ from cluster_reconciler.actors.bench import run
 from cluster_reconciler.actors.bench.figures import FIGURES, Measure, Value, value_of
 from cluster_reconciler.actors.bench.loop import Work
 from cluster_reconciler.actors.bench.report import ProfileLine
-from cluster_reconciler.actors.bench.run import Wanted, measure
+from cluster_reconciler.actors.bench.run import BenchChoice, measure
 from tests.kits.waiting import DEADLINE_S
 
-USUAL = Wanted().measures
+USUAL = BenchChoice().measures
 FOUND = {
     "full_pass": 150.0, "bare_walk": 75.0, "full_pass_to_walk": 2.0,
     "plan": 5.0, "full_pass_to_plan": 600.0,
@@ -43,7 +43,7 @@ def figures_of(*measures):
 
 
 COSTS = {
-    "pass_cost": figures_of(Measure.PASS, Measure.PLAN),
+    "cycle_cost": figures_of(Measure.PASS, Measure.PLAN),
     "event_cost": figures_of(Measure.EVENT),
     "repair_cost": figures_of(Measure.REPAIRS),
     "memory_cost": figures_of(Measure.MEMORY),
@@ -65,7 +65,7 @@ def measured(*nodes, measures=USUAL, **options):
     """All that is found, and the lines of progress."""
     said = []
     return list(
-        measure(Wanted(nodes, frozenset(measures), quick=True, **options), said.append)
+        measure(BenchChoice(nodes, frozenset(measures), quick=True, **options), said.append)
     ), said
 
 
@@ -89,7 +89,7 @@ def test_bench_command_reports_the_growth_of_planning_time_relative_to_a_1000_no
 ):
     def growth(*nodes):
         costs = iter((1.0, 2.0, 3.0))
-        monkeypatch.setattr(run, "pass_cost", lambda *_, **_often: {"plan": next(costs)})
+        monkeypatch.setattr(run, "cycle_cost", lambda *_, **_often: {"plan": next(costs)})
         found, _ = measured(*nodes, measures={Measure.PLAN})
         return [(one.nodes, one.value) for one in found if one.figure == "plan_growth"]
 

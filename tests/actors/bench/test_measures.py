@@ -11,10 +11,10 @@ import time
 import pytest
 from msgspec import Struct
 
-from cluster_reconciler.actors.bench import passes, production, repairs, tracing
+from cluster_reconciler.actors.bench import cycles, production, repairs, tracing
+from cluster_reconciler.actors.bench.cycles import bare_walk, cycle_cost, memory_cost, size_of
 from cluster_reconciler.actors.bench.figures import FIGURES
 from cluster_reconciler.actors.bench.loop import converge
-from cluster_reconciler.actors.bench.passes import bare_walk, memory_cost, pass_cost, size_of
 from cluster_reconciler.actors.bench.peers import OurCluster, Peer, measure_peer
 from cluster_reconciler.actors.bench.production import (
     RESTED,
@@ -50,9 +50,9 @@ def test_the_benchmark_cluster_divides_its_nodes_evenly_among_groups(nodes, size
 @pytest.mark.parametrize(
     ("in_flight", "one_at_a_time", "messages"),
     [
-        # The tick, and passes over all: insert, create, then start, hand over, rest.
+        # The tick, and cycles over all: insert, create, then start, hand over, rest.
         (3, False, 1 + 2 + 3 * 4 + 3),
-        # Each of a node's four replies is followed by its own pass.
+        # Each of a node's four replies is followed by its own cycle.
         (3, True, 1 + 2 + 3 * 4 * 2),
         (1, True, 1 + 2 + 3 * 4 * 2),
     ],
@@ -65,11 +65,11 @@ def test_the_convergence_benchmark_handles_the_expected_number_of_messages(
     assert work.messages == messages
 
 
-def test_the_reconcile_pass_benchmark_visits_every_node_and_leaves_the_cluster_state_unchanged(
+def test_the_planning_cycle_benchmark_visits_every_node_and_leaves_the_cluster_state_unchanged(
     ready,
 ):
     before = dict(ready.state.nodes)
-    cost = pass_cost(ready, turns=2, planned=3)
+    cost = cycle_cost(ready, turns=2, planned=3)
     assert min(cost.values()) > 0
     assert cost["full_pass_to_walk"] == pytest.approx(cost["full_pass"] / cost["bare_walk"])
     assert cost["full_pass_to_plan"] == pytest.approx(cost["full_pass"] * 12 / cost["plan"])
@@ -103,8 +103,8 @@ def test_replacing_a_lost_node_takes_seventeen_messages_to_the_reconcile_loop(re
 def test_profiling_of_event_handling_lists_call_counts_with_the_slowest_function_first(ready):
     lines = event_profile(ready, events=3, lines=1_000)
     calls = {line.function: line.calls for line in lines if line.place.startswith("actors/")}
-    # The loss and two passes are handled, and one effect is submitted.
-    assert [calls[name] for name in ("handle", "_run_pass", "submit")] == [3.0, 2.0, 1.0]
+    # The loss and two cycles are handled, and one effect is submitted.
+    assert [calls[name] for name in ("handle", "_run_cycle", "submit")] == [3.0, 2.0, 1.0]
     assert lines == sorted(lines, key=lambda line: -line.own_microseconds)
     assert len(event_profile(ready, events=1, lines=2)) == 2
 
@@ -147,7 +147,7 @@ def test_the_memory_benchmark_reports_that_the_planner_uses_less_memory_than_the
 
 def test_each_benchmark_returns_exactly_the_measurements_declared_for_it(ready):
     found = {
-        ("pass", "plan"): [*pass_cost(ready, turns=1, planned=1), "plan_growth"],
+        ("pass", "plan"): [*cycle_cost(ready, turns=1, planned=1), "plan_growth"],
         ("event",): [*event_cost(ready, events=1)],
         ("repairs",): [*repair_cost(ready, seconds=0.01)],
         ("memory",): [*memory_cost(ready)],
@@ -248,24 +248,24 @@ def test_the_trace_replay_benchmark_includes_the_time_spent_reading_the_trace_fi
     assert (messages > 10, speed < 1_000) == (True, True)
 
 
-def test_the_reconcile_pass_benchmark_measures_the_requested_number_of_distinct_nodes_per_round(
+def test_the_planning_cycle_benchmark_measures_the_requested_number_of_distinct_nodes_per_round(
     monkeypatch,
 ):
-    planned, after_loss = [], passes._after_loss
+    planned, after_loss = [], cycles._after_loss
 
     def noted(*of):
         planned.append(of[-1])
         return after_loss(*of)
 
-    monkeypatch.setattr(passes, "_after_loss", noted)
+    monkeypatch.setattr(cycles, "_after_loss", noted)
     cluster = ready_with(12)
-    passes.pass_cost(cluster, turns=4, planned=5)
+    cycles.cycle_cost(cluster, turns=4, planned=5)
     turns = [planned[first : first + 5] for first in range(0, len(planned), 5)]
     assert [len(set(turn)) for turn in turns] == [5, 5, 5, 5]
     assert len({turn[0] for turn in turns}) == 4
 
     planned.clear()
-    passes.pass_cost(cluster, turns=1, planned=27)
+    cycles.cycle_cost(cluster, turns=1, planned=27)
     assert sorted(planned) == sorted(cluster.state.nodes)
 
 

@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from cluster_reconciler.actors.bench.loop import Loop
+from cluster_reconciler.actors.bench.loop import DriverLoop
 from cluster_reconciler.actors.bench.replies import shape_of
 from cluster_reconciler.actors.bench.stopwatch import quiet
 from cluster_reconciler.messages import Trigger
@@ -13,7 +13,7 @@ from cluster_reconciler.messages import Trigger
 NODES = 200
 
 
-class CountingLoop(Loop):
+class CountingLoop(DriverLoop):
     """Counts the calls of Python and built-in functions in the part that `bench` times."""
 
     def __init__(self):
@@ -36,7 +36,8 @@ class CountingLoop(Loop):
 
 
 @pytest.mark.parametrize(
-    ("converge", "limit"), [(Loop.converge_in_batches, 380), (Loop.converge_reply_by_reply, 700)]
+    ("converge", "limit"),
+    [(DriverLoop.converge_in_batches, 380), (DriverLoop.converge_reply_by_reply, 700)],
 )
 def test_starting_a_plain_node_takes_a_limited_number_of_function_calls(converge, limit):
     """If a new feature fails this test, skip its work for the nodes that do not use it."""

@@ -18,9 +18,9 @@ from cluster_reconciler.actors.control.run_dir.controlled import (
     controlled_runs,
     is_kept_elsewhere,
 )
-from cluster_reconciler.actors.controller import link, outputs, package, requests
-from cluster_reconciler.actors.controller.project import project_of
 from cluster_reconciler.actors.shapes.shape_file import load
+from cluster_reconciler.actors.ssh_controller import link, outputs, package, requests
+from cluster_reconciler.actors.ssh_controller.project import project_of
 from tests.kits.ssh.hosts import lacks
 
 GROUP = '[groups.w]\nprovider = "process"\ncommand = "true"\n'
@@ -170,7 +170,7 @@ def test_multiplexed_streams_flow_independently_until_their_shared_connection_br
     with ExitStack() as opened:
         ends = [opened.enter_context(end) for end in socket.socketpair()]
         near, far = (
-            link.Link(end.fileno(), end.fileno(), is_host=end is ends[1], broken=bool)
+            link.ControllerLink(end.fileno(), end.fileno(), is_host=end is ends[1], broken=bool)
             for end in ends
         )
         full, other = near.open(), near.open()
@@ -189,12 +189,12 @@ def test_multiplexed_streams_flow_independently_until_their_shared_connection_br
 
 
 def test_a_download_that_breaks_leaves_the_other_streams_of_its_connection_open(monkeypatch):
-    found = requests.Found(True, [requests.Result("/outputs/t-0", "key", None)], 0)
+    found = requests.Found(True, [requests.OutputFolder("/outputs/t-0", "key", None)], 0)
     monkeypatch.setattr(outputs, "look", lambda *_: found)
     with ExitStack() as opened:
         ends = [opened.enter_context(end) for end in socket.socketpair()]
         near, far = (
-            link.Link(end.fileno(), end.fileno(), is_host=end is ends[1], broken=bool)
+            link.ControllerLink(end.fileno(), end.fileno(), is_host=end is ends[1], broken=bool)
             for end in ends
         )
         attached, printing = near.open(), far.accepted.get()

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.jobs import with_counts
 from cluster_reconciler.actors.control.api.reports import NodeView, RunInfo, RunStatus
-from cluster_reconciler.actors.control.client.reader import Reader
+from cluster_reconciler.actors.control.client.reader import RunReader
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
@@ -42,7 +42,7 @@ def test_the_dashboard_does_not_show_the_verdict_on_an_earlier_result_for_a_late
 
 def test_following_the_logs_of_a_run_pauses_until_it_has_ended(tmp_path, monkeypatch):
     source = StoredSource(RunFolder(tmp_path / "runs" / "1-a"))
-    lines = Reader(source).polled_logs(tail=None, previous=False, all=False, follow=True)
+    lines = RunReader(source).polled_logs(tail=None, previous=False, all=False, follow=True)
     assert [next(lines), next(lines)] == [None, None]
 
     monkeypatch.setattr(source, "has_ended", lambda: True)
@@ -51,7 +51,7 @@ def test_following_the_logs_of_a_run_pauses_until_it_has_ended(tmp_path, monkeyp
 
 
 def test_an_unknown_name_is_refused_before_the_first_line_is_asked_for(tmp_path):
-    reader = Reader(StoredSource(RunFolder(tmp_path / "runs" / "1-a")))
+    reader = RunReader(StoredSource(RunFolder(tmp_path / "runs" / "1-a")))
 
     with pytest.raises(RequestRefused, match="there is no node or group typo"):
         reader.logs("typo", tail=None, previous=False, all=False, follow=True, idle=print)

@@ -24,8 +24,8 @@ from tests.kits.driver.driver_kit import Stepped, texts
 from tests.kits.driver.planning_kit import plan_by
 
 
-def test_the_reconcile_pass_that_removes_the_last_node_after_scaling_to_zero_reports_convergence():
-    # No pass follows a Reap, so this is the last chance to report it.
+def test_the_planning_cycle_that_removes_the_last_node_after_scaling_to_zero_reports_convergence():
+    # No cycle follows a Reap, so this is the last chance to report it.
     c = Stepped()
     c.ready()
     [destroy] = c.scale(0)
@@ -89,7 +89,7 @@ def test_a_provider_result_with_both_a_value_and_an_error_or_with_neither_counts
     assert (c.node().retry.ambiguous_operation, c.node().record.lease) == (op(1, 1), None)
 
 
-def test_an_exception_in_a_reconcile_pass_shows_as_a_status_warning_until_a_later_pass_succeeds(
+def test_an_exception_in_a_planning_cycle_shows_as_a_status_warning_until_a_later_cycle_succeeds(
     monkeypatch,
 ):
     c = Stepped()
@@ -271,7 +271,7 @@ def test_nodes_can_still_be_deleted_after_the_counter_of_start_attempts_is_exhau
     assert c.node().deleting_since == at(0)
 
 
-def test_a_converged_cluster_runs_no_reconcile_pass_when_the_periodic_check_is_off():
+def test_a_converged_cluster_runs_no_planning_cycle_when_the_periodic_check_is_off():
     c = Stepped()
     c.ready()
     passes = c.passes

@@ -90,14 +90,14 @@ def test_all_waiting_callers_get_an_error_when_the_reconcile_loop_dies():
     assert baseline.new_threads("driver") == []
 
 
-def test_a_reconcile_pass_that_raises_is_retried_at_each_periodic_check_until_the_cluster_converges(
+def test_a_planning_cycle_that_raises_is_retried_at_each_periodic_check_until_the_cluster_converges(
     monkeypatch,
 ):
     sound, left = Driver._plan_and_apply, iter([True] * 3)
 
     def plan_and_apply(driver):
         if next(left, False):
-            raise RuntimeError("a defect of a pass")
+            raise RuntimeError("a defect of a cycle")
         sound(driver)
 
     monkeypatch.setattr(Driver, "_plan_and_apply", plan_and_apply)

@@ -10,9 +10,9 @@ from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.interfaces import Asked
 from cluster_reconciler.actors.driver.outputs import (
     Answered,
+    CycleDone,
     Defect,
     Expire,
-    PassDone,
     Reply,
     Retire,
     Submit,
@@ -40,21 +40,21 @@ def creating():
     return driver
 
 
-def test_a_reconcile_pass_returns_its_events_the_provider_calls_to_make_and_the_next_wake_up_time():
+def test_a_planning_cycle_returns_its_events_the_provider_calls_to_make_and_the_next_wake_up_time():
     driver = Driver(shape(), NO_JITTER)
     assert driver.handle(m.Trigger(), T0) == [Tell(m.RunPass())]
-    assert driver.handle(m.Trigger(), T0) == []  # One pass is queued already.
+    assert driver.handle(m.Trigger(), T0) == []  # One cycle is queued already.
     assert driver.handle(m.RunPass(), T0) == [
         event(EventKind.INSERTED, "starting"),
         Tell(m.RunPass()),
         WakeAt(None),
-        PassDone(1, converged=False),
+        CycleDone(1, converged=False),
     ]
     assert driver.handle(m.RunPass(), T0) == [
         event(EventKind.STAGE, "its machine is requested"),
         Submit(CREATE),
         WakeAt(at(120)),
-        PassDone(1, converged=False),
+        CycleDone(1, converged=False),
     ]
 
 
@@ -94,7 +94,7 @@ def test_deleting_a_node_withdraws_its_queued_machine_request_before_declaring_t
         Tell(m.RunPass()),
         withdraw,
         WakeAt(None),
-        PassDone(2, converged=False),
+        CycleDone(2, converged=False),
     ]
     driver.handle(Answered(withdraw, never_runs=True), T0)
     assert driver.handle(m.RunPass(), T0) == [
@@ -102,11 +102,11 @@ def test_deleting_a_node_withdraws_its_queued_machine_request_before_declaring_t
         Tell(m.RunPass()),
         Retire(m.AttemptIdentity(7, "g-0", 1)),
         WakeAt(None),
-        PassDone(2, converged=False),
+        CycleDone(2, converged=False),
     ]
 
 
-def test_the_driver_returns_a_warning_event_and_the_exception_when_a_reconcile_pass_raises(
+def test_the_driver_returns_a_warning_event_and_the_exception_when_a_planning_cycle_raises(
     monkeypatch,
 ):
     error = ZeroDivisionError("a defect")
@@ -129,11 +129,11 @@ class Host:
     def happened(self, _event):
         raise OSError("the disk is full")
 
-    def pass_done(self, generation, converged):
+    def cycle_done(self, generation, converged):
         self.done.append((generation, converged))
 
 
-def test_one_failing_side_effect_of_a_reconcile_pass_does_not_cancel_the_others():
+def test_one_failing_side_effect_of_a_planning_cycle_does_not_cancel_the_others():
     driver, host = Driver(shape(), NO_JITTER), Host()
     driver.handle(m.RunPass(), T0)
     with pytest.raises(OSError, match="disk is full"):

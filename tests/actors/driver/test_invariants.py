@@ -9,7 +9,7 @@ from tests.kits.driver.driver_kit import Stepped, World, brief
 
 
 @pytest.mark.parametrize("cause", [m.Trigger(), m.SafetyTick(), m.DeadlineDue()])
-def test_a_pass_makes_the_same_plan_whichever_message_has_caused_it(cause):
+def test_a_cycle_makes_the_same_plan_whichever_message_has_caused_it(cause):
     world = World()
     world.script.create("g-0").refuse("sold out")
     world.settle()
@@ -35,7 +35,7 @@ def test_a_change_of_the_state_from_outside_the_driver_is_detected():
         cluster.drive()
 
 
-def test_a_result_starts_no_operation_until_the_next_pass():
+def test_a_result_starts_no_operation_until_the_next_cycle():
     cluster = Stepped()
     [create] = cluster.drive()
 

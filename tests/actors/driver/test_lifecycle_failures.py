@@ -64,7 +64,7 @@ def test_deleting_a_starting_node_cancels_its_startup_before_destroying_its_mach
     [again] = c.advance(0.001)
     assert (again.command, again.operation) == (CANCEL, op(1, cancel.operation.sequence + 1))
 
-    # a pass asks for nothing while it is pending
+    # a cycle asks for nothing while it is pending
     c.trigger()
     assert c.drive() == []
     [destroy] = c.answer(again, m.BootstrapCancelled())

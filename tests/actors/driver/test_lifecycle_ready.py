@@ -1,4 +1,4 @@
-"""The real driver, stepped: accepting shapes, running passes, and bringing a node to ready."""
+"""The real driver, stepped: accepting shapes, running cycles, and bringing a node to ready."""
 
 import math
 
@@ -65,10 +65,10 @@ def test_two_quick_cluster_updates_create_a_machine_only_for_the_second_update()
     assert create.command == m.CreateLease(version(3).expand()[G0])
 
 
-# -- passes ---------------------------------------------------------------------------------------
+# -- cycles ---------------------------------------------------------------------------------------
 
 
-def test_each_reconcile_pass_advances_a_node_by_a_single_step():
+def test_each_planning_cycle_advances_a_node_by_a_single_step():
     c = Stepped()
     assert (c.step(), c.planned()) == ([], [d.Insert(1, SPEC)])
     create = m.PlannedEffect(G0, op(1, 1), m.CreateLease(SPEC))
@@ -104,14 +104,14 @@ def test_an_exception_while_submitting_a_provider_call_counts_as_a_failure_and_s
     assert (retry.last_error, retry.ambiguous_operation) == (reason, None)
 
 
-def test_messages_arriving_during_a_reconcile_pass_queue_exactly_one_more_pass():
-    def during_the_pass(effect):
+def test_messages_arriving_during_a_planning_cycle_queue_exactly_one_more_cycle():
+    def during_the_cycle(effect):
         c.trigger()
         c.succeed(effect, m.LeaseCreated(lease()))
         with pytest.raises(Reentered):
             c.drive()
 
-    c = Stepped(executor=Submitting(during_the_pass))
+    c = Stepped(executor=Submitting(during_the_cycle))
     seen = []
     for _ in range(5):
         c.step()
@@ -119,15 +119,15 @@ def test_messages_arriving_during_a_reconcile_pass_queue_exactly_one_more_pass()
     assert seen == [(1, True), (2, False), (2, True), (2, True), (3, False)]
 
 
-def test_several_pending_requests_to_reconcile_cause_only_one_reconcile_pass():
+def test_several_pending_requests_to_reconcile_cause_only_one_planning_cycle():
     c = Stepped()
     c.ready()
-    passes = c.passes
+    cycles = c.passes
     for _ in range(3):
         c.trigger()
     before = c.state
     assert c.drive() == []
-    assert (c.passes, c.queued, c.state, c.requeue_at) == (passes + 1, False, before, None)
+    assert (c.passes, c.queued, c.state, c.requeue_at) == (cycles + 1, False, before, None)
 
 
 @pytest.mark.parametrize(
@@ -140,7 +140,7 @@ def test_several_pending_requests_to_reconcile_cause_only_one_reconcile_pass():
         d.Dispatch(m.PlannedEffect(G0, op(2, 1), m.CreateLease(SPEC))),
     ],
 )
-def test_an_outdated_planned_action_leaves_the_state_unchanged_and_queues_another_reconcile_pass(
+def test_an_outdated_planned_action_leaves_the_state_unchanged_and_queues_another_planning_cycle(
     stale, monkeypatch
 ):
     c = Stepped()
@@ -170,7 +170,7 @@ def test_a_node_becomes_ready_after_all_its_startup_steps_succeed_in_order():
     assert hand_over == m.PlannedEffect(
         G0, op(1, 3), m.BootstrapConvergenceObserved(SESSION, "swactor-1")
     )
-    # a pass has looked at generation 1 long ago, but nothing is converged before the end
+    # a cycle has looked at generation 1 long ago, but nothing is converged before the end
     assert (c.state.observed_generation, c.converged) == (1, False)
     assert c.answer(hand_over, m.BootstrapConvergenceAccepted()) == []
     assert c.seen(m.BootstrapClosed(SESSION)) == []

@@ -1,7 +1,7 @@
 """A provider that answers with a machine that another node has."""
 
 import cluster_reconciler.messages as m
-from cluster_reconciler.actors.driver.admission import Machines
+from cluster_reconciler.actors.driver.admission import MachineOwners
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.testing.words import NO_JITTER, T0, group, lease, op, shape
 from tests.kits.driver.driver_kit import Stepped, brief
@@ -85,7 +85,7 @@ def test_two_nodes_may_hold_the_same_machine_when_the_duplicate_machine_check_is
 
 
 def test_the_check_for_duplicate_machine_ids_uses_bounded_memory():
-    c, machines = Stepped(), Machines()
+    c, machines = Stepped(), MachineOwners()
     c.drive()
     for number in range(3_000):
         made = m.OperationSucceeded(op(1, 1), m.LeaseCreated(lease(f"m-{number}")))

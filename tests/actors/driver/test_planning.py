@@ -1,7 +1,7 @@
 """The driver's plans when the incremental reconciler is wrong.
 
 In production, its plan is compared with the full one after each safety tick; with invariants
-checked, at each pass.  The faults here are changes that it is not told of, and exceptions.
+checked, at each cycle.  The faults here are changes that it is not told of, and exceptions.
 """
 
 from datetime import timedelta
@@ -33,7 +33,7 @@ def production(nodes=1, *, safety_tick=TICK, limits=None):
 
 
 def until_its_create_waits(cluster):
-    """A second pass keeps the decision to wait for the create."""
+    """A second cycle keeps the decision to wait for the create."""
     [create] = cluster.drive()
     cluster.trigger()
     assert cluster.drive() == []
@@ -45,7 +45,7 @@ def warnings(cluster):
 
 
 def counts(cluster):
-    """Compared passes, and differences."""
+    """Compared cycles, and differences."""
     planning = cluster._driver.planning
     return planning.compared, planning.differences
 
@@ -75,12 +75,12 @@ def raise_at(patch, *moments):
 
 
 def test_a_busy_cluster_compares_at_few_ticks_and_at_the_first_one_after_it_halts(monkeypatch):
-    monkeypatch.setattr("cluster_reconciler.actors.driver.planning.BUSY_PASSES", 3)
+    monkeypatch.setattr("cluster_reconciler.actors.driver.planning.BUSY_CYCLES", 3)
     cluster = production(safety_tick=None)
     until_its_create_waits(cluster)
 
-    def compared_after(passes):
-        for _ in range(passes):
+    def compared_after(cycles):
+        for _ in range(cycles):
             cluster.trigger()
             cluster.drive()
         cluster._actor.tell(SafetyTick())
@@ -105,7 +105,7 @@ def test_only_a_periodic_check_compares_the_incremental_plan_with_the_full_plan(
 
 
 @pytest.mark.parametrize("what", ["reconcile", "is_overdue", "is_converged"])
-def test_no_reconcile_pass_scans_all_nodes_between_periodic_checks(what, monkeypatch):
+def test_no_planning_cycle_scans_all_nodes_between_periodic_checks(what, monkeypatch):
     def asked(*_given):
         raise RuntimeError(f"{what} was asked of all nodes")
 
@@ -132,7 +132,7 @@ def test_the_periodic_check_warns_once_of_an_outdated_incremental_plan_and_uses_
     assert "; of all nodes it is ReconcilePlan(actions=(Dispatch(" in told
     assert len(told) < 2 * SHOWN_MAX + 200
 
-    # from then on every pass looks at all nodes, and nothing is compared
+    # from then on every cycle looks at all nodes, and nothing is compared
     cluster.advance(10 * TICK)
     assert (warnings(cluster), counts(cluster)) == ([told], (1, 1))
 

@@ -38,7 +38,7 @@ def answer(patch, what, value):
     patch.setattr(IncrementalReconciler, what, lambda *_given: value)
 
 
-def test_the_planner_reports_no_plan_before_the_first_reconcile_pass():
+def test_the_planner_reports_no_plan_before_the_first_planning_cycle():
     assert Asked(creating()).named() is None
 
 

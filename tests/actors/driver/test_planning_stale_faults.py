@@ -41,7 +41,7 @@ DIFFERS = "a defect: the plan of what changed is not that of all: "
 
 def traces():
     chance = random.Random(1)
-    steps = [*Step, Step.PASS, Step.PASS, Step.PASS, Step.ANSWER, Step.ANSWER, Step.JOIN]
+    steps = [*Step, Step.CYCLE, Step.CYCLE, Step.CYCLE, Step.ANSWER, Step.ANSWER, Step.JOIN]
     for _ in range(60):
         world = WatchedWorld(set(range(0, 100, 3)), first_attempt=1)
         world.run([(chance.choice(steps), chance.randrange(12)) for _ in range(100)])

@@ -112,7 +112,7 @@ def test_a_machine_that_is_slow_to_be_destroyed_is_polled_at_growing_intervals()
     assert len(waits) < 30
 
 
-def test_a_converged_cluster_runs_only_periodic_check_passes_and_calls_no_provider():
+def test_a_converged_cluster_runs_only_periodic_check_cycles_and_calls_no_provider():
     world = World(50, safety_tick=timedelta(seconds=30))
     world.settle()
     assert world.cluster.converged

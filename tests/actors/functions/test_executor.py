@@ -135,7 +135,7 @@ def run(tmp_path, monkeypatch):
     monkeypatch.setattr(call_run, "CallRun", lambda _: memory)
     monkeypatch.setattr(executor, "read_outcome", lambda *_, **__: "value")
     monkeypatch.setattr(follower, "time", memory)
-    monkeypatch.setattr(follower.Follower, "_pause", memory.pause)
+    monkeypatch.setattr(follower.CallFollower, "_pause", memory.pause)
     monkeypatch.setattr(follower, "logger", log)
     yield memory
     memory.end()

@@ -13,7 +13,7 @@ import pytest
 
 from cluster_reconciler.actors.functions.calls import Packer
 from cluster_reconciler.actors.functions.outcomes import read_outcome, reads_of
-from cluster_reconciler.actors.functions.surroundings import Surroundings
+from cluster_reconciler.actors.functions.surroundings import ScriptSurroundings
 from cluster_reconciler.actors.reports.staleness import reasons_text
 from cluster_reconciler.executors.node import call_reads
 from cluster_reconciler.messages.reads import Reads
@@ -45,7 +45,7 @@ class Project:
         scope = {"__name__": "__main__", "HERE": self.folder, "Path": Path}
         scope |= {module.__name__: module for module in MODULES}
         exec(source, scope)
-        surroundings = self.surroundings or Surroundings({}, is_local=self.is_local)
+        surroundings = self.surroundings or ScriptSurroundings({}, is_local=self.is_local)
         call = Packer("", surroundings).pack(scope["f"], args, {})
         call.save(self.node / "file")
         env = {name: os.environ[name] for name in ("PATH", *self.inherited)} | self.of_node
@@ -54,14 +54,16 @@ class Project:
         return read_outcome(self.node, call.key, call.classes, trust=True)
 
     def verdict(self):
-        return Surroundings({}, is_local=self.is_local).verdict_on(reads_of(self.node))
+        return ScriptSurroundings({}, is_local=self.is_local).verdict_on(reads_of(self.node))
 
     def why_stale(self):
         verdict = self.verdict()
         return "" if verdict == Done() else reasons_text(verdict.reasons)
 
     def lacks(self):
-        return "\n".join(Surroundings({}, is_local=self.is_local).lacks_of(reads_of(self.node)))
+        return "\n".join(
+            ScriptSurroundings({}, is_local=self.is_local).lacks_of(reads_of(self.node))
+        )
 
     def install(self, name, version, package):
         for old in self.site.glob(f"{name}-*"):
@@ -386,7 +388,7 @@ def test_a_variable_that_the_script_sets_after_the_runs_start_is_named_and_repea
 ):
     monkeypatch.setenv("LANG", "de")
     project.of_node = {"LANG": "de"}
-    project.surroundings = Surroundings({}, is_local=True)
+    project.surroundings = ScriptSurroundings({}, is_local=True)
     monkeypatch.setenv("LANG", "fr")
 
     project.call("def f(): return os.environ['LANG']")
@@ -431,7 +433,7 @@ def fetched(project, name):
 )
 def test_what_other_calls_have_made_is_no_change_and_a_file_of_the_user_is(project, body, added):
     Path("runs").mkdir()
-    surroundings = Surroundings({}, is_local=True)
+    surroundings = ScriptSurroundings({}, is_local=True)
     reads = []
     for n, name in enumerate(["f-0", "earlier/f-1-20260101-120000", "f-1"]):
         project.call(f"RUNS = HERE / 'runs'\ndef f(n): file = RUNS / f'{{n}}.pt'; {body}", n)
@@ -450,7 +452,7 @@ def test_a_call_that_only_reads_a_folder_is_stale_once_another_call_adds_to_it(p
     project.call("def f(): (HERE / 'data/c.csv').touch()")
     fetched(project, "f-1")
 
-    verdict = Surroundings({}, is_local=True).verdict_on(reads)
+    verdict = ScriptSurroundings({}, is_local=True).verdict_on(reads)
     assert reasons_text(verdict.reasons) == "data/*.csv has changed"
 
 
@@ -468,7 +470,7 @@ def test_the_hash_seed_is_neither_missed_nor_a_change(project, monkeypatch):
     of_older_release = Reads(
         variables={"PYTHONHASHSEED": ""}, lacking_variables=("PYTHONHASHSEED",)
     )
-    surroundings = Surroundings({}, is_local=True)
+    surroundings = ScriptSurroundings({}, is_local=True)
 
     project.call("def f(): os.getenv('PYTHONHASHSEED')")
 
@@ -483,4 +485,4 @@ def test_the_numbered_folder_of_a_killed_call_is_no_change(project):
 
     Path("runs/version_1").mkdir()
 
-    assert isinstance(Surroundings({}, is_local=True).verdict_on(reads), Done)
+    assert isinstance(ScriptSurroundings({}, is_local=True).verdict_on(reads), Done)

@@ -15,7 +15,7 @@ from cluster_reconciler.actors.numbers.printed import RICH_NOTE, Scanner
 from cluster_reconciler.actors.records.format import decoded, encoded
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.executors.node.keeper.recent_output import REDRAWN, RENUMBERED
-from cluster_reconciler.executors.node.keeper.streams import Lines, Mask
+from cluster_reconciler.executors.node.keeper.streams import LineSplitter, Mask
 from cluster_reconciler.messages.records import JobRecord
 
 PATTERNS = {"step": "step {}", "loss": "loss {}"}
@@ -30,7 +30,7 @@ class Log:
         self.journal = Journal(folder, is_job=lambda _: True)
         self.folder = output_folder(folder, "t-0")
         self.at, self.attempt, self.numbers = datetime(2026, 1, 1, tzinfo=UTC), 1, Counter()
-        self.lines = Lines(Mask([]))
+        self.lines = LineSplitter(Mask([]))
         self.lines.whole.append(self._store)
 
     def _store(self, text):

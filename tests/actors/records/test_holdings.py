@@ -83,30 +83,30 @@ def test_hard_links_in_a_later_jobs_folder_do_not_make_it_that_of_the_earlier_jo
 
 def test_a_removed_file_is_noticed_among_too_many_to_list():
     job = fetched("t-0", "new", {f"shards/{n}": "x" for n in range(100)})
-    assert contents.Checker().condition("t-0", job) == "intact"
+    assert contents.ContentChecker().condition("t-0", job) == "intact"
 
     os.remove("t-0/shards/99")
 
-    assert contents.Checker().condition("t-0", job) == "partial"
+    assert contents.ContentChecker().condition("t-0", job) == "partial"
 
 
 def test_a_large_file_with_a_new_time_is_read_only_once(monkeypatch):
     monkeypatch.setattr(contents, "SETTLED_S", -1)
     job = fetched("t-0", "new", {"model": "x" * contents.CACHED_BYTES_MIN})
     os.utime("t-0/model")
-    assert contents.Checker().condition("t-0", job) == "intact"
+    assert contents.ContentChecker().condition("t-0", job) == "intact"
 
     monkeypatch.delattr(contents, "_hash")
 
-    assert contents.Checker().condition("t-0", job) == "intact"
+    assert contents.ContentChecker().condition("t-0", job) == "intact"
 
 
 def test_files_stay_unchecked_once_the_time_for_reading_is_used_up(monkeypatch):
     monkeypatch.setattr(contents, "READING_S", 0)
     job = fetched("t-0", "new")
-    assert contents.Checker().condition("t-0", job) == "intact"
+    assert contents.ContentChecker().condition("t-0", job) == "intact"
 
     os.utime("t-0/model")
 
-    assert contents.Checker().condition("t-0", job) == "unchecked"
-    assert contents.Checker(waits=True).condition("t-0", job) == "intact"
+    assert contents.ContentChecker().condition("t-0", job) == "unchecked"
+    assert contents.ContentChecker(waits=True).condition("t-0", job) == "intact"

@@ -67,7 +67,7 @@ def _cause(reason):
 
 
 def complaints(status, wanted, witness, *, at_rest):
-    """What is wrong in the status.  `at_rest`: neither a message nor a pass is waiting."""
+    """What is wrong in the status.  `at_rest`: neither a message nor a cycle is waiting."""
     nodes, counts = {node.node: node for node in status.nodes}, status.counts
     names = {f"{g.group_id}-{i}" for g in wanted.groups for i in range(g.count)}
     ready = {name for name, node in nodes.items() if node.ready}

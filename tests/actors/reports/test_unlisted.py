@@ -57,7 +57,7 @@ def test_the_drivers_calls_for_a_query_do_not_grow_with_the_sweep(query):
     assert many <= few + 5
 
 
-def test_a_query_before_the_first_pass_of_a_new_shape_leaves_the_counting_to_the_asker():
+def test_a_query_before_the_first_cycle_of_a_new_shape_leaves_the_counting_to_the_asker():
     world = sweep(20, 5)
     usual, _ = asked(world, StatusQuery())
     world.cluster.tell(OrderNodes("stop", ("g-9",)))

@@ -5,13 +5,13 @@ import subprocess
 
 import pytest
 
-from cluster_reconciler.actors.controller.project import Controlled, Project
 from cluster_reconciler.actors.records.commits import (
     PATCH_BYTES_MAX,
     commit_of,
     keep_patch,
     note_commit,
 )
+from cluster_reconciler.actors.ssh_controller.project import Controlled, Project
 from cluster_reconciler.executors.origins import Commit
 from cluster_reconciler.messages import BootSpec
 from tests.kits.waiting import DEADLINE_S

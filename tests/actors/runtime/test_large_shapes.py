@@ -121,7 +121,7 @@ def test_the_work_to_reconcile_one_changed_node_grows_at_most_linearly_with_clus
 
 
 @pytest.mark.parametrize("change", [nothing_changes, one_node_is_lost, one_node_more])
-def test_a_reconcile_pass_over_ten_thousand_nodes_takes_far_less_than_a_second(change, clusters):
+def test_a_planning_cycle_over_ten_thousand_nodes_takes_far_less_than_a_second(change, clusters):
     seconds = {}
     for nodes, cluster in clusters.items():
         passes = cluster.passes

@@ -70,7 +70,7 @@ def test_the_not_converged_error_names_the_failing_node():
     provider.script.create("g-1").refuse("sold out", times=None)
 
     def names_its_failures_and_wait():
-        """Between a failure and the next pass it waits for nothing."""
+        """Between a failure and the next cycle it waits for nothing."""
         with pytest.raises(NotConverged) as raised:
             cluster.wait_converged(timeout=0.1)
         return re.search(

@@ -26,7 +26,7 @@ NODES = 300
 PER_SECOND = 5
 SPREAD_FROM = 15
 TICK = timedelta(milliseconds=250)
-"""Deadlines that all differ would need a pass each."""
+"""Deadlines that all differ would need a cycle each."""
 
 
 class Throttled(SteppingWorld):

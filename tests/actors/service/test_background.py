@@ -29,7 +29,7 @@ from cluster_reconciler.actors.service.leaving.facts import terms_of
 from cluster_reconciler.actors.service.run_identity import folder_of
 from cluster_reconciler.actors.service.stored_run import StoredRun
 from cluster_reconciler.actors.shapes.shape_file import load
-from cluster_reconciler.decider.leaving import Progress, if_left
+from cluster_reconciler.decider.leaving import NodeProgress, if_left
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from tests.kits.waiting import DEADLINE_S, until
 
@@ -229,7 +229,7 @@ def test_the_fate_of_a_job_that_is_left_follows_from_its_kind_and_settings(
     with closing(local.make_provider("process")) as provider:
         terms = terms_of(start.shape.groups[-1], provider, start.providers[kind])
 
-    (said,) = words.fates([words.Case(["job"], terms, if_left(terms, Progress.BEGUN))])
+    (said,) = words.fates([words.Case(["job"], terms, if_left(terms, NodeProgress.BEGUN))])
     assert said.endswith(fate)
     stored.abandon()
 

@@ -20,7 +20,7 @@ from cluster_reconciler.executors.providers.slurm.chain import (
     FAILURES_FILE,
     FAILURES_MAX,
     Chain,
-    Trigger,
+    PassTrigger,
 )
 from cluster_reconciler.executors.providers.slurm.jobs import Job
 from cluster_reconciler.executors.providers.slurm.request import SlurmOptions, pass_options
@@ -80,7 +80,7 @@ def run(site, chain, monkeypatch):
 
 @pytest.mark.parametrize(("tried", "excluded"), [(1, ["--exclude=n0,n1,n2"]), (FAILURES_MAX, [])])
 def test_a_pass_that_cannot_write_tries_a_few_other_hosts(site, chain, tried, excluded):
-    chain.arm(Trigger(seconds=0))
+    chain.arm(PassTrigger(seconds=0))
     site.program("sbatch", "")
     (site.folder / FAILURES_FILE).mkdir()
 
@@ -91,14 +91,14 @@ def test_a_pass_that_cannot_write_tries_a_few_other_hosts(site, chain, tried, ex
 
 
 def test_slurm_gets_no_secret_in_the_environment_of_a_pass(site, chain):
-    chain.arm(Trigger(seconds=0))
+    chain.arm(PassTrigger(seconds=0))
     assert "a-secret" not in (site.folder / "environment").read_text()
 
 
-def test_a_held_pass_is_replaced_and_the_spare_does_not_wait_for_a_pass_alone(site, chain):
+def test_a_held_pass_is_replaced_and_the_backup_does_not_wait_for_a_pass_alone(site, chain):
     site.queue(("2", "pass", HELD), ("3", "task", "Priority"))
 
-    chain.arm(Trigger(("3",)), adds_spare=True)
+    chain.arm(PassTrigger(("3",)), adds_backup=True)
 
     assert site.calls("scancel") == ["--quiet --state=PENDING 2"]
     waits = [call.partition("--dependency=")[2] for call in site.calls("sbatch")]
@@ -108,7 +108,7 @@ def test_a_held_pass_is_replaced_and_the_spare_does_not_wait_for_a_pass_alone(si
 def test_a_pass_waits_for_both_its_dependency_and_its_earliest_time(site, chain):
     site.queue(("3", "task", "Priority"))
 
-    chain.arm(Trigger(("3",), earliest=120))
+    chain.arm(PassTrigger(("3",), earliest=120))
 
     assert site.calls("sbatch")[0].endswith("--dependency=afterany:3 --begin=now+120")
 
@@ -116,7 +116,7 @@ def test_a_pass_waits_for_both_its_dependency_and_its_earliest_time(site, chain)
 @pytest.mark.parametrize(("sbatch", "follows"), [("", "1"), (REFUSE, "")])
 def test_the_batch_script_says_whether_it_has_queued_a_successor(site, chain, sbatch, follows):
     chain.define([], site.folder, ["sh", "-c", "printf %s $CLUSTER_RECONCILER_PASS_FOLLOWS"], "")
-    chain.arm(Trigger(seconds=0))
+    chain.arm(PassTrigger(seconds=0))
     site.program("sbatch", sbatch)
 
     said = subprocess.check_output(["sh", "script"], cwd=site.folder, text=True)

@@ -25,8 +25,8 @@ from cluster_reconciler.actors.service.passes import (
 )
 from cluster_reconciler.actors.shapes.comparison import plan_report
 from cluster_reconciler.actors.shapes.shape_file import load
-from cluster_reconciler.executors.providers.remote.agent.node import Node
-from cluster_reconciler.executors.providers.slurm.chain import Trigger
+from cluster_reconciler.executors.providers.remote.agent.node import RemoteNode
+from cluster_reconciler.executors.providers.slurm.chain import PassTrigger
 from cluster_reconciler.executors.providers.slurm.records import Submissions
 from cluster_reconciler.executors.providers.slurm.request import SlurmOptions, pass_options
 from cluster_reconciler.executors.redaction.handed_over import Secrets
@@ -46,15 +46,15 @@ def status(*nodes):
 @pytest.mark.parametrize(
     ("other", "trigger"),
     [
-        (node("queued", wait="parallel"), Trigger(("7",))),
-        (node("running", "7-1"), Trigger(("7",))),
-        (node("starting", "8", "queue", starts_alone=True), Trigger(("7", "8"))),
-        (node("starting", "8", "queue"), Trigger(("7", "8"), ("8",))),
-        (node("starting", wait="queue"), Trigger(("7",), seconds=AGAIN_S)),
-        (node("starting", wait="poll", needs_user=True), Trigger(("7",), seconds=AGAIN_S)),
-        (node("restarting", wait="restart", seconds=40), Trigger(("7",), seconds=40)),
+        (node("queued", wait="parallel"), PassTrigger(("7",))),
+        (node("running", "7-1"), PassTrigger(("7",))),
+        (node("starting", "8", "queue", starts_alone=True), PassTrigger(("7", "8"))),
+        (node("starting", "8", "queue"), PassTrigger(("7", "8"), ("8",))),
+        (node("starting", wait="queue"), PassTrigger(("7",), seconds=AGAIN_S)),
+        (node("starting", wait="poll", needs_user=True), PassTrigger(("7",), seconds=AGAIN_S)),
+        (node("restarting", wait="restart", seconds=40), PassTrigger(("7",), seconds=40)),
         (node("restarting", wait="restart", seconds=2), None),
-        (node("setup", "8"), Trigger(("7", "8"), seconds=SETUP_S)),
+        (node("setup", "8"), PassTrigger(("7", "8"), seconds=SETUP_S)),
         (node("setup", "8", "poll"), None),
         (node("starting"), None),
         (node("finishing", "8", "fetch"), None),
@@ -67,13 +67,13 @@ def test_a_pass_ends_when_only_slurm_has_work_left(other, trigger):
 @pytest.mark.parametrize(
     ("other", "trigger"),
     [
-        (node("queued", wait="parallel"), Trigger(("7",), earliest=120)),
-        (node("restarting", wait="restart", seconds=40), Trigger(seconds=120)),
-        (node("restarting", wait="restart", seconds=400), Trigger(("7",), (), 400, 120)),
-        (node("starting", "8", "scheduler", starts_alone=True), Trigger(seconds=120)),
-        (node("starting", "8", "scheduler"), Trigger(("7", "8"), ("8",), 120)),
-        (node("starting", "8", "queue"), Trigger(("7", "8"), ("8",))),
-        (node("setup", "8"), Trigger(("7", "8"), seconds=SETUP_S)),
+        (node("queued", wait="parallel"), PassTrigger(("7",), earliest=120)),
+        (node("restarting", wait="restart", seconds=40), PassTrigger(seconds=120)),
+        (node("restarting", wait="restart", seconds=400), PassTrigger(("7",), (), 400, 120)),
+        (node("starting", "8", "scheduler", starts_alone=True), PassTrigger(seconds=120)),
+        (node("starting", "8", "scheduler"), PassTrigger(("7", "8"), ("8",), 120)),
+        (node("starting", "8", "queue"), PassTrigger(("7", "8"), ("8",))),
+        (node("setup", "8"), PassTrigger(("7", "8"), seconds=SETUP_S)),
     ],
 )
 def test_the_next_pass_obeys_the_poll_interval_unless_a_job_would_sit_idle(other, trigger):
@@ -83,8 +83,8 @@ def test_the_next_pass_obeys_the_poll_interval_unless_a_job_would_sit_idle(other
 @pytest.mark.parametrize(
     ("only", "trigger"),
     [
-        (node("unreachable", "8"), Trigger(("8",), seconds=AGAIN_S)),
-        (node("stopped"), Trigger(seconds=IDLE_S)),
+        (node("unreachable", "8"), PassTrigger(("8",), seconds=AGAIN_S)),
+        (node("stopped"), PassTrigger(seconds=IDLE_S)),
         (node("finishing", "8", "fetch"), None),
     ],
 )
@@ -102,21 +102,21 @@ def test_a_pass_ends_during_a_setup_that_starts_the_command_by_itself(is_early):
     remote._detached.wait = AsyncMock(side_effect=asyncio.CancelledError)
 
     def report(*_):
-        Node._take(remote, {"t": "state", "key": 1, "sets_up": True})
+        RemoteNode._take(remote, {"t": "state", "key": 1, "sets_up": True})
 
     if is_early:
         remote._attach_or_begin.side_effect = report
 
     # when
     with pytest.raises(asyncio.CancelledError):
-        asyncio.run(Node._follow(remote, session))
+        asyncio.run(RemoteNode._follow(remote, session))
     if not is_early:
         report()
 
     # then
     [wait] = remote.waits.call_args.args
     shown = node("starting", "8", wait.kind, starts_alone=wait.starts_alone)
-    assert trigger_of(status(shown)) == Trigger(("8",))
+    assert trigger_of(status(shown)) == PassTrigger(("8",))
 
 
 def test_a_run_without_a_shape_file_misses_none_between_passes(monkeypatch):

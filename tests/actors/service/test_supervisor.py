@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from cluster_reconciler.actors.service.phase import Phase, RunPhase
+from cluster_reconciler.actors.service.phase import RunPhase, ServicePhase
 from cluster_reconciler.actors.service.report import RunListener
 from cluster_reconciler.actors.service.run_service import RunSettings
 from cluster_reconciler.actors.service.supervisor import RunEnd, Supervisor
@@ -75,10 +75,10 @@ def test_sys_exit_in_a_startup_callback_fails_the_run_and_removes_its_nodes(supe
 @pytest.mark.parametrize(
     ("first", "second"),
     [
-        (Phase.ENDING, Phase.LEAVING),
-        (Phase.LEAVING, Phase.ENDING),
-        (Phase.SEALED, Phase.ENDING),
-        (Phase.SEALED, Phase.SEALED),
+        (ServicePhase.ENDING, ServicePhase.LEAVING),
+        (ServicePhase.LEAVING, ServicePhase.ENDING),
+        (ServicePhase.SEALED, ServicePhase.ENDING),
+        (ServicePhase.SEALED, ServicePhase.SEALED),
     ],
 )
 def test_only_the_first_request_to_end_a_run_takes_effect(first, second):

@@ -11,7 +11,7 @@ import pytest
 from cluster_reconciler.actors.store import writer
 from cluster_reconciler.actors.store.file import RESTING_MANY, RunStore
 from cluster_reconciler.actors.store.first_state import first_state
-from cluster_reconciler.actors.store.run_record import StoredStateTracker
+from cluster_reconciler.actors.store.tracker import StoredStateTracker
 from cluster_reconciler.actors.store.writer import StoreWriter
 from tests.kits.decider.lives_kit import World, job
 from tests.kits.waiting import DEADLINE_S, NEVER_S, until

@@ -11,9 +11,9 @@ from cluster_reconciler.actors.swarm.members import (
     Admitted,
     Joined,
     Lost,
-    Members,
     NotAdmitted,
     Suspected,
+    SwarmMembers,
 )
 from cluster_reconciler.messages import AttemptIdentity
 
@@ -29,7 +29,7 @@ def attempt(number, node="worker-0"):
 NODE = attempt(1)
 
 
-class Swarm(Members):
+class Swarm(SwarmMembers):
     def __init__(self):
         super().__init__(GRACE, RECONNECT)
 
@@ -231,7 +231,7 @@ SILENT = "no heartbeat for 5 s"
 
 def patient(count, *, local):
     """So many members, on the connections from 0 on.  The first is NODE."""
-    members = Members(GRACE, RECONNECT, local=local)
+    members = SwarmMembers(GRACE, RECONNECT, local=local)
     members.timeout = PATIENCE
     for number in range(count):
         members.expect(attempt(1, f"worker-{number}"))

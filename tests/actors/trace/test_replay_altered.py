@@ -97,7 +97,7 @@ def test_replaying_a_corrupted_trace_reports_which_line_was_changed(log):
 
 @pytest.mark.parametrize("what", ["removed", "doubled", "swapped"])
 def test_replay_detects_removed_duplicated_or_swapped_lines_in_a_trace(log, what):
-    # Given the pass after a trigger, which decided nothing
+    # Given the cycle after a trigger, which decided nothing
     lines, at = lines_of(log), number_of(log, "trigger") - 1
     moved = {
         "removed": lines[at + 1 : at + 2],

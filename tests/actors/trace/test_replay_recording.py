@@ -6,7 +6,12 @@ import pytest
 
 from cluster_reconciler.actors.driver.interfaces import Asked, StatusQuery, UpdateRetry
 from cluster_reconciler.actors.testing.words import group, shape
-from cluster_reconciler.actors.trace.format import Chain, OpaqueMessage, TraceAltered, TraceTorn
+from cluster_reconciler.actors.trace.format import (
+    ChecksumChain,
+    OpaqueMessage,
+    TraceAltered,
+    TraceTorn,
+)
 from cluster_reconciler.actors.trace.reader import read_trace
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.messages import Drain, RunPass, Trigger, UpdateDesired, kind_of
@@ -115,16 +120,16 @@ def test_a_trace_records_only_the_class_name_for_an_unknown_subclass_of_a_messag
     ],
 )
 def test_trace_lines_pass_checksum_verification_only_in_their_original_order(order, fit):
-    chain = Chain()
+    chain = ChecksumChain()
     lines = [closed(chain, b'{"n":%d}' % number) for number in range(3)]
-    reader, bare = Chain(), Chain()
+    reader, bare = ChecksumChain(), ChecksumChain()
     assert tuple(reader.fits(lines[number]) for number in order) == fit
     assert tuple(bare.fits(lines[number].rstrip()) for number in order) == fit
 
 
 @pytest.mark.parametrize("raw", [b"", b"\n", b"{}\n", b'{"n":1,"chain":"zzzzzzzz"}\n'])
 def test_a_trace_line_without_a_valid_checksum_fails_verification(raw):
-    assert not Chain().fits(raw)
+    assert not ChecksumChain().fits(raw)
 
 
 def test_reading_a_trace_reports_an_edited_line_as_altered_but_not_the_lines_after_it(run):

@@ -67,7 +67,7 @@ def test_the_trace_of_a_simulated_run_replays_identically(tmp_path, seed):
         world.close()
         writer.close()
 
-    # A random life may have few passes.
+    # A random life may have few cycles.
     full, (quick, _) = proved(path), replayed(path, quick=True)
     assert full.plans_compared > (0 if seed is None else 5)
     assert (quick.difference, quick.state) == (None, full.state)

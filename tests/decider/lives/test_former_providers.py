@@ -36,7 +36,7 @@ def starts(world, node):
     return sorted(f"{boot.start_swactor_command} on {kind}" for kind, boot in own)
 
 
-def spare(world, group):
+def apply_no_restart(world, group):
     world.cluster.tell(OrderNodes("spare", (), shape=shape(group, generation=NEXT_GENERATION)))
     world.settle()
 
@@ -117,7 +117,7 @@ def test_an_edit_of_the_remaining_provider_spares_the_work_of_a_removed_one():
 def test_no_restart_is_refused_with_a_list():
     world = begun(trials("desk", "lab"))
 
-    spare(world, trials("desk", "lab", command="new"))
+    apply_no_restart(world, trials("desk", "lab", command="new"))
 
     assert "use a plain `apply`" in world.told("refused")[0]
     assert starts(world, "g-0") == ["run on desk"]
@@ -125,7 +125,7 @@ def test_no_restart_is_refused_with_a_list():
 
 def test_a_success_with_earlier_settings_outlasts_a_change_to_a_list():
     world = begun(trials("desk", parallel=1))
-    spare(world, trials("desk", parallel=1, command="new"))
+    apply_no_restart(world, trials("desk", parallel=1, command="new"))
     world.exit("g-0")
 
     world.change(trials("lab", "desk", command="new"))

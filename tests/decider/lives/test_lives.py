@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.outputs import Answered, Retire
 from cluster_reconciler.actors.store.first_state import first_state
-from cluster_reconciler.actors.store.run_record import StoredStateTracker
+from cluster_reconciler.actors.store.tracker import StoredStateTracker
 from cluster_reconciler.actors.testing.words import NO_JITTER, T0, group
 from cluster_reconciler.decider import EndLife, transitions
 from cluster_reconciler.executors.provider import ProviderError

@@ -19,7 +19,7 @@ LARGER = DesiredNodeShape(options={"memory": "8G"})
 BEST = job("best", after=("g",))
 
 
-def spare(world, *groups, code=None):
+def apply_no_restart(world, *groups, code=None):
     new = replace(shape(*groups, generation=NEXT_GENERATION), code=code or {})
     world.cluster.tell(OrderNodes("spare", (), code or {}, shape=new))
     world.settle()
@@ -44,7 +44,7 @@ def edited_sweep():
     world = World(grid(*"abc", retries=0))
     world.exit("g-0")
     world.exit("g-1", code=1)
-    spare(world, grid(*"abc", retries=0, command="new"))
+    apply_no_restart(world, grid(*"abc", retries=0, command="new"))
     return world
 
 
@@ -60,7 +60,7 @@ def test_begun_jobs_and_their_retries_keep_the_command_and_the_others_get_the_ne
     set_up(world)
     world.exit("g-0")
 
-    spare(world, grid(*"abcde", parallel=2, command="new", **keys, **edit))
+    apply_no_restart(world, grid(*"abcde", parallel=2, command="new", **keys, **edit))
     if takes_over:
         world.take_over(60)
 
@@ -74,7 +74,7 @@ def test_begun_jobs_and_their_retries_keep_the_command_and_the_others_get_the_ne
 def test_new_code_alone_reaches_only_the_queued_job():
     world = World(grid(*"ab", parallel=1), code={"g": "old"})
 
-    spare(world, grid(*"ab", parallel=1), code={"g": "new"})
+    apply_no_restart(world, grid(*"ab", parallel=1), code={"g": "new"})
 
     assert (world.running["g-0"].life.code, world.cluster.desired.pinned) == ("old", ())
     world.exit("g-0")
@@ -83,7 +83,7 @@ def test_new_code_alone_reaches_only_the_queued_job():
 
 def test_a_gang_retries_as_it_began_and_a_plain_apply_restarts_all_of_it():
     world = World(gang(count=2))
-    spare(world, gang(count=2, command="new"))
+    apply_no_restart(world, gang(count=2, command="new"))
     world.exit("g-1", code=1)
     world.run(120)
     world.exit("g-0")
@@ -144,8 +144,8 @@ def test_a_plain_apply_of_a_further_edit_restarts_jobs_as_usual(edit, expected, 
 def test_each_job_keeps_its_own_version_through_several_edits():
     world = World(grid("a"))
 
-    spare(world, grid(*"ab", command="new"))
-    spare(world, grid(*"abc", command="newer"))
+    apply_no_restart(world, grid(*"ab", command="new"))
+    apply_no_restart(world, grid(*"abc", command="newer"))
 
     assert commands(world, 3) == ["run", "new", "newer"]
     assert version_of(world.stored()) == 6
@@ -154,7 +154,7 @@ def test_each_job_keeps_its_own_version_through_several_edits():
 def test_a_job_that_keeps_its_command_gets_more_retries_and_outputs_and_loses_no_output():
     world = World(job(outputs=("old",)))
 
-    spare(world, job(outputs=("new",), retries=9, command="new"))
+    apply_no_restart(world, job(outputs=("new",), retries=9, command="new"))
 
     lifecycle = world.node("g-0").record.desired.boot.lifecycle
     assert (lifecycle.outputs, lifecycle.retries) == (("new", "old"), 9)
@@ -166,16 +166,16 @@ def test_a_removed_success_is_kept_when_its_row_returns():
     world.exit("g-0")
     world.order("stop", "g-1")
 
-    spare(world, grid("c", command="new"))
+    apply_no_restart(world, grid("c", command="new"))
     assert set(world.running) == {"g-2"}
-    spare(world, grid(*"abc", command="new"))
+    apply_no_restart(world, grid(*"abc", command="new"))
 
     assert commands(world, 3) == ["run", "run new", "run"]
 
 
 def test_a_resume_gives_the_new_command_to_an_unseen_failure_and_no_new_code_to_a_retry():
     world = World(grid(*"ab"), code={"g": "old"})
-    spare(world, grid(*"ab", command="new"), code={"g": "new"})
+    apply_no_restart(world, grid(*"ab", command="new"), code={"g": "new"})
     stored = world.resumed(shape(grid(*"ab", command="new")))
     world.provider.world._sessions.clear()
     assert world.provider.exit(world.identity("g-0"), 1)
@@ -193,10 +193,10 @@ def test_a_later_step_is_not_interrupted_but_runs_again_for_new_rows_once_it_has
     world, best = World(grid("a"), BEST), job("best", after=("g",), command="new")
     world.exit("g-0")
 
-    spare(world, grid(*"ab"), best)
+    apply_no_restart(world, grid(*"ab"), best)
     assert "best-0 is running" in world.told("refused")[-1]
     world.exit("best-0")
-    spare(world, grid(*"ab"), best)
+    apply_no_restart(world, grid(*"ab"), best)
 
     finish(world)
     assert [command for _, command in world.commands("best-0")] == ["run", "new"]
@@ -221,7 +221,7 @@ def test_an_edit_that_needs_a_restart_is_refused_and_changes_nothing(first, then
     set_up(world)
     before = world.cluster.desired
 
-    spare(world, then, service("db"))
+    apply_no_restart(world, then, service("db"))
 
     assert cause in world.told("refused")[-1]
     assert world.cluster.desired == before
@@ -232,10 +232,10 @@ def test_a_running_row_can_be_removed_without_restarts_only_after_it_is_cancelle
     world, fewer = World(grid(*"abc", parallel=2, reuse=reuse)), grid("b", parallel=2, reuse=reuse)
     set_up(world)
 
-    spare(world, fewer)
+    apply_no_restart(world, fewer)
     assert "first run `cancel g-0`" in world.told("refused")[-1] and "g-0" in world.running
     world.order("cancel", "g-0", "g-2")
-    spare(world, fewer)
+    apply_no_restart(world, fewer)
 
     finish(world)
     assert "g-0" not in world.states and commands(world, 2) == ["run", "run"]
@@ -244,7 +244,7 @@ def test_a_running_row_can_be_removed_without_restarts_only_after_it_is_cancelle
 def test_undoing_a_cancellation_gives_the_job_only_the_edits_made_since_it_was_cancelled():
     world = World(grid(*"abc"))
     world.order("cancel", "g-0")
-    spare(world, grid(*"abc", command="new"))
+    apply_no_restart(world, grid(*"abc", command="new"))
     world.order("cancel", "g-1")
 
     world.order("start", "g")
@@ -261,9 +261,9 @@ def test_a_running_job_gets_a_new_summary_unless_the_code_or_command_changes_wit
     first_command, command, code, expected
 ):
     world = World(job(command=first_command, outputs=("old",), summary="old"), code={"g": "1"})
-    spare(world, job(outputs=("old",), summary="old"))
+    apply_no_restart(world, job(outputs=("old",), summary="old"))
 
-    spare(world, job(command=command, outputs=("new",), summary="new"), code={"g": code})
+    apply_no_restart(world, job(command=command, outputs=("new",), summary="new"), code={"g": code})
 
     assert world.node("g-0").record.desired.boot.lifecycle.summary == expected
 
@@ -282,7 +282,7 @@ def test_random_edits_without_restarts_interrupt_no_job_and_repeat_no_success(se
         match action := dice.choice(["edit", "edit", "exit", "exit", "kill", "cancel", "start"]):
             case "edit":
                 rows = dice.sample("abcdef", dice.randint(3, 6))
-                spare(world, grid(*rows, command=f"v{step % 3}", **keys), BEST)
+                apply_no_restart(world, grid(*rows, command=f"v{step % 3}", **keys), BEST)
             case "kill":
                 world.take_over()
             case "exit":
@@ -327,7 +327,7 @@ def test_a_cancelled_job_starts_again_with_both_the_new_command_and_the_new_code
 
     for step in steps.split():
         if step == "edit":
-            spare(world, grid(*"ab", parallel=1, command="new"))
+            apply_no_restart(world, grid(*"ab", parallel=1, command="new"))
         elif step == "code":
             world.order("spare", code={"g": "new"})
         else:

@@ -7,7 +7,7 @@ import pytest
 from cluster_reconciler import messages as msg
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.store.first_state import first_state
-from cluster_reconciler.actors.store.run_record import StoredStateTracker
+from cluster_reconciler.actors.store.tracker import StoredStateTracker
 from cluster_reconciler.actors.store.writer import StoreWriter
 from cluster_reconciler.actors.testing.words import NO_JITTER, T0, shape
 from cluster_reconciler.actors.testing.world import SteppingWorld

@@ -176,15 +176,15 @@ def test_gang_members_start_their_commands_only_after_setup_has_succeeded_on_all
 
 STORES_ONE = """
 import asyncio, os
-from cluster_reconciler.executors.providers.remote.agent.node import Node
-store, is_stored = Node.store_start, asyncio.Event()
+from cluster_reconciler.executors.providers.remote.agent.node import RemoteNode
+store, is_stored = RemoteNode.store_start, asyncio.Event()
 async def store_start(node, *arguments):
     if node.identity.node == "job-1":
         await is_stored.wait()
         os._exit(9)
     await store(node, *arguments)
     is_stored.set()
-Node.store_start = store_start
+RemoteNode.store_start = store_start
 """
 
 

@@ -438,10 +438,10 @@ def test_an_output_declared_after_submission_counts_as_missing_if_the_file_preda
 
 ENDLESS_STORING = """
 import asyncio, os
-from cluster_reconciler.executors.providers.remote.agent.node import Node
+from cluster_reconciler.executors.providers.remote.agent.node import RemoteNode
 async def store_start(*_):
     {}
-Node.store_start = store_start
+RemoteNode.store_start = store_start
 """
 
 

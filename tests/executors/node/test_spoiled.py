@@ -6,7 +6,7 @@ import shutil
 import pytest
 
 from cluster_reconciler.executors.code import inputs_tree
-from cluster_reconciler.executors.node.spoiled import RESTORED, Guard, prepare_restore
+from cluster_reconciler.executors.node.spoiled import RESTORED, FileGuard, prepare_restore
 from cluster_reconciler.executors.node.trees.delivery import INPUTS, deliver
 from cluster_reconciler.executors.providers.common.restoring import restoring_tree
 from cluster_reconciler.messages import LifeSpec
@@ -27,7 +27,7 @@ class Task:
 
     def retry(self, *outputs):
         work = str(self.own.parent)
-        guard = Guard(["own"], outputs, is_setup=False, follows_setup=False)
+        guard = FileGuard(["own"], outputs, is_setup=False, follows_setup=False)
         spoiled = prepare_restore(self.folder, work, guard)
         deliver(restoring_tree(self.life, spoiled), self.folder, work, "all", RESTORED)
         return spoiled

@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from cluster_reconciler.executors import ProviderError
-from cluster_reconciler.executors.operations.provisioner import Holding
+from cluster_reconciler.executors.operations.provisioner import HeldResource
 from cluster_reconciler.executors.providers.memory import CallKind
 from cluster_reconciler.messages import (
     BootstrapAbsent,
@@ -408,16 +408,16 @@ def test_the_outcome_of_a_create_call_counts_as_unknown_if_it_raises_a_malformed
 
 
 LATER = T0 + timedelta(seconds=5)
-UNSURE = Holding().making()
+UNSURE = HeldResource().making()
 
 
 @pytest.mark.parametrize(
     ("before", "after"),
     [
-        (Holding(), Holding()),
-        (Holding("lease"), Holding("lease")),
-        (UNSURE, Holding(unresolved=True, call_ended_at=LATER)),
-        (UNSURE.interrupted(T0), Holding(unresolved=True, call_ended_at=T0)),
+        (HeldResource(), HeldResource()),
+        (HeldResource("lease"), HeldResource("lease")),
+        (UNSURE, HeldResource(unresolved=True, call_ended_at=LATER)),
+        (UNSURE.interrupted(T0), HeldResource(unresolved=True, call_ended_at=T0)),
     ],
 )
 def test_a_provider_call_that_is_interrupted_twice_keeps_the_time_of_the_first_interruption(
@@ -430,11 +430,11 @@ def test_if_a_machines_creation_time_is_unknown_the_wait_for_it_to_appear_starts
     settle = timedelta(seconds=10)
     second, conclusive = UNSURE.not_seen(T0, settle)
     assert not conclusive
-    assert second.not_seen(T0 + settle, settle) == (Holding(), True)
+    assert second.not_seen(T0 + settle, settle) == (HeldResource(), True)
 
 
 def test_finding_a_machine_does_not_erase_the_time_its_creation_was_interrupted():
     found = UNSURE.interrupted(T0).found("lease")
-    assert found == Holding("lease", call_ended_at=T0)
+    assert found == HeldResource("lease", call_ended_at=T0)
     with pytest.raises(AttributeError, match="immutable"):
         found.known = "another"

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster_reconciler.executors.redaction.env_file import BadLine, variables_in
+from cluster_reconciler.executors.redaction.env_file import BadEnvLine, variables_in
 from cluster_reconciler.executors.redaction.secret_references import (
     ReferenceUnresolved,
     resolve_env,
@@ -64,14 +64,14 @@ def test_env_file_parses_equally_in_each_encoding_and_line_ending(encoding, end)
     ],
 )
 def test_env_file_errors_give_the_line_number_without_quoting_its_content(line, cause):
-    with pytest.raises(BadLine, match=f"^line 3: .*{re.escape(cause)}") as raised:
+    with pytest.raises(BadEnvLine, match=f"^line 3: .*{re.escape(cause)}") as raised:
         variables_in(b'FIRST="1\r\n2"\r\n' + line, OUTER)
 
     assert "hunter2" not in str(raised.value)
 
 
 def test_env_file_variable_expansion_is_limited_in_size():
-    with pytest.raises(BadLine, match="beyond 120 KiB"):
+    with pytest.raises(BadEnvLine, match="beyond 120 KiB"):
         variables_in(b"A=x\n" + b"A=${A}${A}${A}\n" * 100, {})
 
 
@@ -124,7 +124,7 @@ PIECES = [*"A=\"'\\${}#: -\n\r\tä\0`(", "export ", "A=", "\nB=", "${A}", "${Z:-
 def test_fuzzed_env_files_yield_valid_variables_or_an_error_with_a_line_number(content):
     try:
         found = variables_in(content, OUTER)
-    except BadLine as bad:
+    except BadEnvLine as bad:
         assert 1 <= int(re.match(r"line (\d+): ", str(bad))[1]) <= len(content)
     else:
         assert all(name.isidentifier() and b"\0" not in found[name].encode() for name in found)

@@ -46,7 +46,7 @@ _DATED = (
     ".system.clock",
     ".api.costs",
     ".costs.quotes",
-    ".takeover.resume",
+    ".takeover.from_store",
     ".service.stored_run",
     ".machines.orders",
     ".machines.records",

@@ -1,6 +1,6 @@
 """A walk over every state that one node can reach, with all checks at each step.
 
-At each place it tries every pass, observation, failure, deadline and change of the shape.  Two places
+At each place it tries every cycle, observation, failure, deadline and change of the shape.  Two places
 count as the same when they differ only in names, in counts above one, or in how far ahead their
 deadlines are.  Of sessions that are not known yet only a join and a closure are kept, and a session
 reports only a few stages, so that the walk ends.
@@ -126,7 +126,7 @@ def with_node(state, node, next_attempt):
 
 def moves(place):
     """Everything that can happen next, after a check of each result."""
-    yield from _pass(place)
+    yield from _cycle(place)
     for wanted in range(len(SHAPES)):
         if wanted != place.wanted:
             yield Move("shape", Place(place.state, wanted, place.now))
@@ -149,7 +149,7 @@ def _to(place, node, by, next_attempt=None):
     return Move(by, Place(state, place.wanted, place.now))
 
 
-def _pass(place):
+def _cycle(place):
     plan = reconcile(place.state, SHAPES[place.wanted], place.now)
     check_plan(place.state, SHAPES[place.wanted], place.now, plan)
     for action in plan.actions:

@@ -37,7 +37,7 @@ TICKS = (1, 10, 61, 130, 3600)
 class Step(StrEnum):
     """What can happen; the number beside it says to which node, or how much."""
 
-    PASS = auto()
+    CYCLE = auto()
     ANSWER = auto()
     REFUSE = auto()
     REFUSE_FOR_GOOD = auto()
@@ -87,7 +87,7 @@ class World:
 
     def take(self, step, number):
         match step:
-            case Step.PASS:
+            case Step.CYCLE:
                 self.reconcile()
             case Step.TICK:
                 self.tick(timedelta(seconds=TICKS[number % len(TICKS)]))

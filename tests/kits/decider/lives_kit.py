@@ -12,7 +12,7 @@ from cluster_reconciler.actors.resume.keeping import EarlierWork, StoreTrust, ke
 from cluster_reconciler.actors.runtime.driver_actor import DriverActor
 from cluster_reconciler.actors.store.file import decoded, encoded
 from cluster_reconciler.actors.store.first_state import Listing, first_state
-from cluster_reconciler.actors.store.run_record import StoredStateTracker
+from cluster_reconciler.actors.store.tracker import StoredStateTracker
 from cluster_reconciler.actors.system.actor import ActorSystem
 from cluster_reconciler.actors.system.spawning import SteppingSpawner
 from cluster_reconciler.actors.testing.words import NO_JITTER, group, shape

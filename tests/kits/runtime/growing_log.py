@@ -1,7 +1,7 @@
 """Many nodes that fail for a long time, and the size of the log that they leave.
 
 Driver and log are those of production; a function answers the operations.  The clock moves in whole
-ticks: 500 nodes whose deadlines all differ then need one pass for each tick.
+ticks: 500 nodes whose deadlines all differ then need one cycle for each tick.
 """
 
 import heapq
@@ -46,7 +46,7 @@ class FailingNodes:
             self._clock, None, Subscriptions(), lambda _identity: None, retry.stable_after
         )
         self.now, self.tell_driver = self._clock.now, self._mailbox.append
-        self.pass_done = self._log.pass_done
+        self.cycle_done = self._log.cycle_done
         self._driver = Driver(shape(group(count=nodes)), retry)
         self.tell_driver(Trigger())
 

@@ -75,7 +75,7 @@ class FailingForLong:
             while self._spawner.pump():
                 self.cluster.drive()
             due = self.cluster.due_at
-            # The runtime moves its one timer at every pass, to an earlier or a later time.
+            # The runtime moves its one timer at every cycle, to an earlier or a later time.
             for hours in (1, 24 * 365):
                 self._timers.schedule("deadline", later(due, timedelta(hours=hours)), lambda: None)
             self.cluster.advance(max(due - self.cluster.now, timedelta(0)))

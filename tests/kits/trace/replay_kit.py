@@ -3,7 +3,7 @@
 import msgspec
 
 from cluster_reconciler.actors.cli.trace.document import ReplayReport
-from cluster_reconciler.actors.trace.format import Chain
+from cluster_reconciler.actors.trace.format import ChecksumChain
 from cluster_reconciler.actors.trace.reader import read_trace
 from cluster_reconciler.actors.trace.replay import Replay
 from cluster_reconciler.actors.trace.writer import TraceWriter
@@ -51,7 +51,7 @@ def closed(chain, encoded):
 
 def sealed(lines):
     """The lines with new checksums that fit."""
-    chain = Chain()
+    chain = ChecksumChain()
     return b"".join(
         closed(chain, msgspec.json.encode({k: v for k, v in fields.items() if k != "chain"}))
         for fields in map(msgspec.json.decode, lines)

@@ -1,4 +1,4 @@
-"""Faults of what reaches the driver beside its answers: passes and deadlines that are lost or come
+"""Faults of what reaches the driver beside its answers: cycles and deadlines that are lost or come
 twice, shapes that change, nodes that are lost, and what sessions do and say."""
 
 from itertools import product
@@ -14,7 +14,7 @@ from tests.proofs.dispatch_points.world import POLICY, RUN, TICK, Grant
 
 TICKED = Grant(seconds=2 * TICK)
 """The safety tick makes good what is lost; the second one at the latest, since at the first a queued
-pass may still be on its way."""
+cycle may still be on its way."""
 ONCE_MORE = Grant(attempts=1, machines=1, seconds=costs.LOOKS)
 """A node that was unwanted, or wanted otherwise, comes back as one new attempt."""
 TWICE_MORE = Grant(attempts=2, machines=2, seconds=2 * costs.LOOKS)
@@ -24,20 +24,20 @@ FOREIGN = 1
 """A session id that no executor ever gave."""
 
 
-# -- passes and deadlines -------------------------------------------------------------------------
+# -- cycles and deadlines -------------------------------------------------------------------------
 
 
-def _lose_pass(world, point):
-    """The pass that would dispatch."""
+def _lose_cycle(world, point):
+    """The cycle that would dispatch."""
 
     def drop():
         world.strike(TICKED)
         return (msg.RunPass(),)
 
-    world.ahead_of_pass(point.told_pass, drop)
+    world.ahead_of_cycle(point.told_cycle, drop)
 
 
-def _lose_next_pass(world, point):
+def _lose_next_cycle(world, point):
     def drop(_message):
         world.strike(TICKED)
         return ()
@@ -76,13 +76,13 @@ def _to_another_spec(world):
 
 
 def _there_and_back(world):
-    """Both shapes come before any pass: the first one never counts."""
+    """Both shapes come before any cycle: the first one never counts."""
     groups = world.cluster.desired.groups
     return _to_another_spec(world), world.another_shape(groups)
 
 
 def _there_and_back_visited(world):
-    """A pass evaluates the first one before the second one comes."""
+    """A cycle evaluates the first one before the second one comes."""
     groups = world.cluster.desired.groups
     other = _to_another_spec(world)
     world.once(
@@ -229,8 +229,8 @@ def _everywhere(name, plant, *values, **options):
 
 
 def _every_fault():
-    yield Fault("pass-lost", _lose_pass, same_course=True)
-    yield Fault("next-pass-lost", _lose_next_pass, same_course=True)
+    yield Fault("pass-lost", _lose_cycle, same_course=True)
+    yield Fault("next-pass-lost", _lose_next_cycle, same_course=True)
     for how, judged in product(("dropped", "doubled-at-once", "doubled-later"), (False, True)):
         name = f"deadline-{how}{'-judged' * judged}"
         yield Fault(name, _deadline, (how, judged, False), same_course=True)

@@ -30,13 +30,13 @@ class Where(StrEnum):
     """When it happens, seen from the dispatch."""
 
     BEFORE = auto()
-    """Ahead of the pass that dispatches."""
+    """Ahead of the cycle that dispatches."""
     AFTER = auto()
-    """After that pass, before an executor has begun."""
+    """After that cycle, before an executor has begun."""
     ANSWERED = auto()
     """Carried out, ahead of the answer in the mailbox."""
     UNDERWAY = auto()
-    """Carried out, and passes run before the answer comes."""
+    """Carried out, and cycles run before the answer comes."""
 
 
 def at_dispatch(happens):
@@ -75,7 +75,7 @@ def tells(happens):
 
         match where:
             case Where.BEFORE:
-                world.ahead_of_pass(point.told_pass, messages)
+                world.ahead_of_cycle(point.told_cycle, messages)
             case Where.AFTER:
                 world.at_dispatch(point, tell)
             case Where.ANSWERED:

@@ -1,7 +1,7 @@
-"""A stepped world in which faults find their place: at a dispatch, a pass, or a message.
+"""A stepped world in which faults find their place: at a dispatch, a cycle, or a message.
 
 Every message to the driver and to an executor's actor passes a gate, where a fault may drop, hold,
-double or change it. Passes and dispatches are counted, so that a fault planted at one point of a run
+double or change it. Cycles and dispatches are counted, so that a fault planted at one point of a run
 finds that point in the next run.
 """
 
@@ -20,7 +20,7 @@ POLICY = RetryPolicy(jitter=0.0)
 SETTLE = timedelta(seconds=15)
 """Longer than six stale reads at the probe interval of 2 s, which pairs of faults may bring."""
 TICK = 240.0
-"""Two safety ticks pass before the join deadline: a lost pass must end no attempt."""
+"""Two safety ticks pass before the join deadline: a lost cycle must end no attempt."""
 JOIN_DELAY = 60.0
 ENDLESS = 10_000.0
 RUN = 7
@@ -30,7 +30,7 @@ class Point(Struct, frozen=True):
     """One dispatch of a run, counted from 1 on."""
 
     number: int
-    told_pass: int
+    told_cycle: int
     """Which RunPass of the run dispatched it."""
     effect: msg.PlannedEffect
     looks: bool
@@ -111,8 +111,8 @@ class PointWorld(SteppingWorld):
         self.allowed = lambda _nth: ENDLESS
         """How long the nth `converge` may take."""
         self.generation = 1
-        self._passes_told, self._passes_queued, self._passes_seen = 1, deque((1,)), 0
-        self._at_pass, self._at_dispatch = defaultdict(list), defaultdict(list)
+        self._cycles_told, self._cycles_queued, self._cycles_seen = 1, deque((1,)), 0
+        self._at_cycle, self._at_dispatch = defaultdict(list), defaultdict(list)
         self._filters, self._awaited = [], []
         self._kinds = {}
         self._heard = None
@@ -168,10 +168,10 @@ class PointWorld(SteppingWorld):
         """What the driver gets instead of this message."""
         if not isinstance(message, msg.RunPass):
             return self._filtered(message, list(self._filters))
-        self._passes_told += 1
-        ahead = [m for act in self._at_pass.pop(self._passes_told, ()) for m in act()]
+        self._cycles_told += 1
+        ahead = [m for act in self._at_cycle.pop(self._cycles_told, ()) for m in act()]
         passed = [] if message in ahead else self._filtered(message, list(self._filters))
-        self._passes_queued.extend(self._passes_told for m in passed if m == message)
+        self._cycles_queued.extend(self._cycles_told for m in passed if m == message)
         return [*(m for m in ahead if m != message), *passed]
 
     def _filtered(self, message, filters):
@@ -186,10 +186,10 @@ class PointWorld(SteppingWorld):
 
     def _stepped(self, effects):
         self._raise_what_a_gate_raised()
-        told_pass = 0
-        if self.cluster.passes != self._passes_seen:
-            self._passes_seen = self.cluster.passes
-            told_pass = self._passes_queued.popleft()
+        told_cycle = 0
+        if self.cluster.passes != self._cycles_seen:
+            self._cycles_seen = self.cluster.passes
+            told_cycle = self._cycles_queued.popleft()
         nodes = self.cluster.state.nodes
         for node_id, node in nodes.items():
             self.attempts[node_id].add(node.attempt)
@@ -197,7 +197,7 @@ class PointWorld(SteppingWorld):
         for effect in effects:
             self.latest[effect.operation.attempt] = effect.operation
             looks = nodes[effect.node].retry.ambiguous_operation is not None
-            self.points.append(Point(len(self.points) + 1, told_pass, effect, looks))
+            self.points.append(Point(len(self.points) + 1, told_cycle, effect, looks))
             for act in self._at_dispatch.pop(effect.operation, ()):
                 act()
         self.check_machines()
@@ -220,9 +220,9 @@ class PointWorld(SteppingWorld):
 
     # -- what a fault asks for --------------------------------------------------------------------
 
-    def ahead_of_pass(self, number, act):
+    def ahead_of_cycle(self, number, act):
         """What this answers goes ahead of the nth RunPass. A RunPass in the answer takes it away."""
-        self._at_pass[number].append(act)
+        self._at_cycle[number].append(act)
 
     def at_dispatch(self, point, act):
         """Right after that dispatch, before any executor has begun it."""
@@ -299,7 +299,7 @@ class PointWorld(SteppingWorld):
     # -- what came out ----------------------------------------------------------------------------
 
     def is_live(self, effect):
-        """Whether the effect's attempt is to become ready; also if the pass that installs it is not
+        """Whether the effect's attempt is to become ready; also if the cycle that installs it is not
         over."""
         node = self.cluster.state.nodes.get(effect.node)
         if node is None or node.attempt < effect.operation.attempt:

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.inherited import inherit
 from cluster_reconciler.actors.store import first_state
-from cluster_reconciler.actors.store.run_record import StoredStateTracker
+from cluster_reconciler.actors.store.tracker import StoredStateTracker
 from cluster_reconciler.executors.provider import ListedLease
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.messages import CreateLease, OperationId, PlannedEffect

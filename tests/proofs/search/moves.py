@@ -18,7 +18,7 @@ from tests.proofs.search.place import NOTHING, POLICY, Place
 from tests.proofs.search.provider import REFUSED, UNSEEN, after_effect, fates_of, removed
 from tests.proofs.search.rig import with_side
 
-READ, ANSWERED_WELL, BEGINS, PASSES, TOLD, JUDGED, EXITS, TIME_GOES = range(8)
+READ, ANSWERED_WELL, BEGINS, CYCLES, TOLD, JUDGED, EXITS, TIME_GOES = range(8)
 """What happens in a world without faults, the lowest first."""
 NEVER = 99
 STAGES = (BootstrapStage.CONVERGED, BootstrapStage.CANCELLED)
@@ -82,7 +82,7 @@ def _check_kept(rig, place, restarted):
 
 def _events(rig, place):
     things = dict(place.things)
-    yield from _pass(rig, place)
+    yield from _cycle(rig, place)
     yield from _mailbox(rig, place)
     for side in place.sides:
         yield from _executor(rig, place, side, things.get(side.identity, NOTHING))
@@ -97,7 +97,7 @@ def _events(rig, place):
         yield Move("what is overdue is judged", rig.leave(), JUDGED)
 
 
-def _pass(rig, place):
+def _cycle(rig, place):
     plan = rig.keep_at(place)
     if not plan.actions:
         return
@@ -106,12 +106,12 @@ def _pass(rig, place):
     rig.submit_again()
     kinds = [type(action).__name__ for action in plan.actions]
     names = ", ".join(f"{kind} {one.node}" for kind, one in zip(kinds, plan.actions, strict=True))
-    yield Move(f"a pass: {names}", rig.leave(), PASSES)
+    yield Move(f"a cycle: {names}", rig.leave(), CYCLES)
     if "Dispatch" in kinds and place.faults_left:
         rig.stand(place)
         rig.spawner.fails = True
         rig.handle(msg.RunPass())
-        yield Move(f"a pass, and no executor can be started: {names}", rig.leave(faults=1))
+        yield Move(f"a cycle, and no executor can be started: {names}", rig.leave(faults=1))
 
 
 def _mailbox(rig, place):

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.decider import ExpandedShape, ManagedNode, RetryPolicy, expand_shape
 from cluster_reconciler.executors.operations.ledger import OperationState
-from cluster_reconciler.executors.operations.provisioner import Holding
+from cluster_reconciler.executors.operations.provisioner import HeldResource
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionSpec,
@@ -55,8 +55,8 @@ class Side(Struct, frozen=True, gc=False):
     operation began."""
 
     identity: AttemptIdentity
-    lease: Holding = Holding()
-    session: Holding = Holding()
+    lease: HeldResource = HeldResource()
+    session: HeldResource = HeldResource()
     starts: int = 0
     done: tuple = ()
     """The endings that have succeeded: kind, command and outcome of each."""

@@ -55,9 +55,9 @@ class _Spawner:
 class Rig:
     """One driver with its executors. It is the driver's host, too."""
 
-    happened = pass_done = _nobody_listens
+    happened = cycle_done = _nobody_listens
     tell_driver = _nobody_listens
-    """A queued pass is taken when the search says so."""
+    """A queued cycle is taken when the search says so."""
 
     def __init__(self, setting):
         self.setting = setting
@@ -226,7 +226,7 @@ class Rig:
         if isinstance(message, RunPass):
             self._check_awake()
         elif self.driver.state.nodes != before:
-            assert self.driver.queued, f"something has changed, and no pass is queued: {message}"
+            assert self.driver.queued, f"something has changed, and no cycle is queued: {message}"
 
     def go_on(self, place, to):
         """Only the time or the shape changes: what the driver keeps must be right there as well."""
@@ -251,7 +251,7 @@ class Rig:
         """The plan from what is kept, and what is kept then, must be those of a reconciler that sees
         the place for the first time."""
         planning, state, desired = self.driver.planning, self.driver.state, self.driver.desired
-        assert planning.differences == 0, "the pass has gone by the full plan"
+        assert planning.differences == 0, "the cycle has gone by the full plan"
         plan = planning.reconcile(state, desired, self._now)
         anew = self._anew.reconcile(state, desired, self._now)
         assert plan == anew, f"a defect: planned is {plan}, and should be {anew}"
@@ -261,8 +261,8 @@ class Rig:
         self.kept_right += 1
 
     def _check_awake(self):
-        """After a pass another one is queued, or the driver wakes before time alone changes
-        anything. So the search may take a pass and let time go whenever it likes."""
+        """After a cycle another one is queued, or the driver wakes before time alone changes
+        anything. So the search may take a cycle and let time go whenever it likes."""
         driver, nodes = self.driver, self.driver.state.nodes.values()
         if driver.queued:
             return

@@ -5,7 +5,7 @@ number of the move that led there, and the place to which a world without faults
 
 What must hold. Of each step: no check of the driver or of the rig fails. Of each place: `check_world`,
 and the executors remember no attempt for nothing. Of all places: a world without faults converges
-from each (`ways`). What the driver keeps from pass to pass is held to a fresh reconciler after every
+from each (`ways`). What the driver keeps from cycle to cycle is held to a fresh reconciler after every
 single step from every place, and so after every path.
 
 What bounds it, and why nothing is lost:

@@ -91,7 +91,7 @@ def _parser():
     add("--workers", type=number, default=1, help="processes (1)")
     add("--mode", choices=list(Mode), help="one mode only")
     add("--digest", action="store_true", help="and print one fingerprint of all traces")
-    add("--plans-alone", action="store_true", help="check only each pass's plan: faster")
+    add("--plans-alone", action="store_true", help="check only each cycle's plan: faster")
     add("--seed", type=int, help="this one alone")
     add("--keep", help="with --seed: only these moves and faults, by name, between commas")
     return parser

@@ -64,7 +64,7 @@ class Changes:
             raise InvariantBroken(f"stopped or started without an order: {sorted(wrong)}")
 
     def planned(self, plan, before):
-        """No pass takes down more running nodes than their group allows."""
+        """No cycle takes down more running nodes than their group allows."""
         going = {action.node for action in plan.actions if isinstance(action, BeginDelete)}
         for group in self._world.cluster.desired.groups if going else ():
             wanted = {f"{group.group_id}-{index}" for index in range(group.count)} - self._stopped

@@ -21,7 +21,7 @@ class Healthy:
             self._ready.add(self._world.identity(node_id))
 
     def planned(self, plan, before):
-        """A pass has planned this for the nodes `before`. Raises InvariantBroken."""
+        """A cycle has planned this for the nodes `before`. Raises InvariantBroken."""
         world = self._world
         for action in plan.actions:
             if isinstance(action, BeginDelete):

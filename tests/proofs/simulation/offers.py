@@ -65,7 +65,7 @@ NONSENSE = {
     "malformed": lambda node, attempt: msg.NodeObserved(node, attempt, "lost"),
     "huge": lambda _node, _attempt: UpdateRetry(timedelta(seconds=1)),
 }
-"""Messages that must change nothing, or nothing but queue a pass; of a node and its attempt."""
+"""Messages that must change nothing, or nothing but queue a cycle; of a node and its attempt."""
 
 
 def made_nothing(result, command):

@@ -26,7 +26,7 @@ MESSAGES_MAX = 200_000
 
 
 class Oracle:
-    """Judges one world. `plans_alone`: only whether each pass's plan is that of all nodes, which
+    """Judges one world. `plans_alone`: only whether each cycle's plan is that of all nodes, which
     costs a fraction of the other checks."""
 
     def __init__(self, world, *, plans_alone=False):
@@ -122,7 +122,7 @@ class Oracle:
         assert not (world.drained and wanted), f"drained, and {wanted} are desired"
         assert cluster.depth == 0, f"{cluster.depth} messages are left in the mailbox at rest"
         due = cluster.requeue_at
-        assert due is None or due > now or excused, f"the plan wants a pass at {due}, now is {now}"
+        assert due is None or due > now or excused, f"the plan wants a cycle at {due}, now is {now}"
         left = decider.reconcile(cluster.state, world.wanted, now).actions
         assert not left or excused, f"at rest until the next tick, and there is to do: {left}"
         for node_id, node in nodes.items():

@@ -69,7 +69,7 @@ class Outcome(Struct, frozen=True):
 
 def run(life, mode, *, moves=None, faults=None, plans_alone=False, digest=False):
     """`moves`, `faults`: only those of these names; None: all. `plans_alone`: check only whether
-    each pass's plan is that of all nodes. `digest`: with a fingerprint of every message."""
+    each cycle's plan is that of all nodes. `digest`: with a fingerprint of every message."""
     kind, judge, show = _parts(life)
     world, trace = kind(life, faults, plans_alone=plans_alone), TraceDigest()
     if digest:

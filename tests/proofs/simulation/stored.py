@@ -9,7 +9,7 @@ from cluster_reconciler.actors.driver.job_ends import JobEnds
 from cluster_reconciler.actors.runtime.driver_actor import DriverActor
 from cluster_reconciler.actors.store import first_state, writer
 from cluster_reconciler.actors.store.file import decoded, encoded
-from cluster_reconciler.actors.store.run_record import StoredStateTracker
+from cluster_reconciler.actors.store.tracker import StoredStateTracker
 from cluster_reconciler.actors.system.actor import ActorSystem
 from cluster_reconciler.actors.system.spawning import SteppingSpawner
 from cluster_reconciler.executors import Executors

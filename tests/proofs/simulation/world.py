@@ -55,7 +55,7 @@ class SimulatedWorld(SteppingWorld):
         self.told_lost = set()
         """Attempts of which somebody who can know has said that they have ended. A listing cannot."""
         self.wake_lost = False
-        """A timer was lost, and no pass has set another one since."""
+        """A timer was lost, and no cycle has set another one since."""
         self.drained = False
         self.provider_of = {}
         self._attempts = defaultdict(dict)

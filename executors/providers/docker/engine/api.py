@@ -1,4 +1,6 @@
-"""Calls the HTTP API of a container engine, and raises `NoAnswer` or `Refused` if a call fails."""
+"""Calls the HTTP API of a container engine, and raises `NoEngineAnswer` or `EngineRefused` if a
+call fails.
+"""
 
 import json
 import re
@@ -15,7 +17,7 @@ from msgspec import Struct
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.docker.engine.connection import (
     ANSWER_S,
-    Connection,
+    EngineConnection,
     Location,
 )
 from cluster_reconciler.messages import Disposition
@@ -32,13 +34,13 @@ _UPGRADE = {"Connection": "Upgrade", "Upgrade": "tcp"}
 Json = dict[str, Any]
 
 
-class NoAnswer(ProviderError):
+class NoEngineAnswer(ProviderError):
     """Raised when the container engine does not answer.  If the request may have arrived, the error
     is marked as ambiguous.
     """
 
 
-class Refused(ProviderError):
+class EngineRefused(ProviderError):
     """Raised when the engine answers with an HTTP error status."""
 
     def __init__(self, reason: str, status: int) -> None:
@@ -46,7 +48,7 @@ class Refused(ProviderError):
         self.status = status
 
 
-class Version(Struct, frozen=True):
+class EngineVersion(Struct, frozen=True):
     """The version of a Docker or Podman engine, with its operating system and CPU architecture."""
 
     is_podman: bool
@@ -75,8 +77,8 @@ class Engine:
         self._heard = heard
         self._lock = threading.Lock()
         self._logins = threading.Semaphore(LOGINS_MAX)
-        self._idle: list[tuple[Connection, float]] = []
-        self._busy: set[Connection] = set()
+        self._idle: list[tuple[EngineConnection, float]] = []
+        self._busy: set[EngineConnection] = set()
         self._closed = False
         self._outage: tuple[str, str] | None = None
         """The current failure to reach the engine, or None while it answers.  The pair has a key
@@ -84,8 +86,8 @@ class Engine:
         """
 
     def call(self, request: str, body: Json | None = None, seconds: float = WORK_S) -> Any:  # noqa: ANN401 - JSON
-        """Send a request such as "GET /info", and return its JSON answer.  Raises NoAnswer or
-        Refused.
+        """Send a request such as "GET /info", and return its JSON answer.  Raises NoEngineAnswer or
+        EngineRefused.
         """
         with self.connection(reuse=True) as connection:
             try:
@@ -98,8 +100,8 @@ class Engine:
     def stream(
         self, request: str, seconds: float, headers: Mapping[str, str] = {}, *, reuse: bool = False
     ) -> Iterator[HTTPResponse]:
-        """Send a request and yield the response, whose body is still unread.  Raises NoAnswer,
-        Refused, OSError or HTTPException.
+        """Send a request and yield the response, whose body is still unread.  Raises
+        NoEngineAnswer, EngineRefused, OSError or HTTPException.
 
         Unlike the method `call`, this does not treat a slow response as an outage of the engine.
         """
@@ -113,7 +115,7 @@ class Engine:
         """Return the engine's details of the container, or None if it does not exist."""
         try:
             return dict(self.call(f"GET /containers/{container}/json", seconds=2 * ANSWER_S))
-        except Refused as refused:
+        except EngineRefused as refused:
             if refused.status == 404:
                 return None
             raise
@@ -155,47 +157,49 @@ class Engine:
         """
         try:
             return dict(self.call(f"GET {path}", seconds=2 * ANSWER_S))
-        except Refused:
+        except EngineRefused:
             return None
 
     def image(self, name: str) -> Json | None:
         """Return the details of the image, or None if the engine does not have it."""
         return self.find(f"/images/{name}/json")
 
-    def version(self) -> Version:
+    def version(self) -> EngineVersion:
         """Query the engine's version.  It is not cached, because an engine may be upgraded during a
         run.
         """
         info = self.call("GET /version", seconds=ANSWER_S)
         is_podman = "Podman" in str(info.get("Components"))
-        return Version(is_podman, info.get("Version", ""), info.get("Os", ""), info.get("Arch", ""))
+        return EngineVersion(
+            is_podman, info.get("Version", ""), info.get("Os", ""), info.get("Arch", "")
+        )
 
     def signal(self, container: str, name: str) -> None:
         """Send a signal to the container's first process, if that is still running."""
-        with suppress(Refused):
+        with suppress(EngineRefused):
             self.call(f"POST /containers/{container}/kill?signal={name}", seconds=2 * ANSWER_S)
 
     @contextmanager
-    def connection(self, *, reuse: bool = False) -> Iterator[Connection]:
-        """Yield a connection on which the engine has just answered a ping.  Raises NoAnswer."""
+    def connection(self, *, reuse: bool = False) -> Iterator[EngineConnection]:
+        """Yield a connection on which a ping has just been answered.  Raises NoEngineAnswer."""
         connection, keep = self._take(), False
         try:
             yield connection
             keep = reuse
-        except Refused:
+        except EngineRefused:
             keep = reuse
             raise
         finally:
             self._give_back(connection, keep=keep)
 
-    def _take(self) -> Connection:
+    def _take(self) -> EngineConnection:
         connection, outage = None, self._outage
         try:
             if not self._logins.acquire(timeout=3 * ANSWER_S):
                 raise TimeoutError("timed out")
             try:
                 idle = self._idle_one()
-                connection = idle or Connection(self.location)
+                connection = idle or EngineConnection(self.location)
                 with self._lock:
                     self._busy.add(connection)
                     if self._closed:
@@ -208,7 +212,7 @@ class Engine:
                     connection.api = f"/v{version}"
             finally:
                 self._logins.release()
-        except (OSError, HTTPException, ValueError, Refused) as error:
+        except (OSError, HTTPException, ValueError, EngineRefused) as error:
             failure = self._no_answer(error, connection, Disposition.DEFINITE)
             if connection is not None:
                 self._give_back(connection, keep=False)
@@ -219,7 +223,7 @@ class Engine:
             self._heard(None)
         return connection
 
-    def _idle_one(self) -> Connection | None:
+    def _idle_one(self) -> EngineConnection | None:
         """Return an idle connection to reuse, or None if there is none.
 
         During an outage the result is always None.  An engine that is shutting down still answers
@@ -234,7 +238,7 @@ class Engine:
                 connection.close()
         return None
 
-    def _give_back(self, connection: Connection, *, keep: bool) -> None:
+    def _give_back(self, connection: EngineConnection, *, keep: bool) -> None:
         with self._lock:
             self._busy.discard(connection)
             if keep and not self._closed and len(self._idle) < IDLE_MAX:
@@ -242,9 +246,11 @@ class Engine:
                 return
         connection.close()
 
-    def _no_answer(self, error: Exception, used: Connection | None, kind: Disposition) -> NoAnswer:
+    def _no_answer(
+        self, error: Exception, used: EngineConnection | None, kind: Disposition
+    ) -> NoEngineAnswer:
         if self._closed:
-            return NoAnswer("the Docker provider is closed", kind, advice="make another one")
+            return NoEngineAnswer("the Docker provider is closed", kind, advice="make another one")
         url, advice = self.location.url, "start it, or name another in host or DOCKER_HOST"
         if url.startswith("ssh:"):
             advice = f"check that `ssh {self.location.ssh()[-1]} docker ps` works without a prompt"
@@ -259,7 +265,7 @@ class Engine:
                 reason = self._outage[1]
             self._outage = complaint + advice, reason
         self._heard(reason)
-        return NoAnswer(reason, kind)
+        return NoEngineAnswer(reason, kind)
 
     def close(self) -> None:
         """Abort all calls in progress, and refuse later ones."""
@@ -272,13 +278,15 @@ class Engine:
 
 
 def send(
-    connection: Connection,
+    connection: EngineConnection,
     request: str,
     body: Json | None,
     seconds: float | None,
     headers: Mapping[str, str] = {},
 ) -> HTTPResponse:
-    """Send a request and return its unread response.  Raises Refused, OSError or HTTPException."""
+    """Send a request and return its unread response.  Raises EngineRefused, OSError or
+    HTTPException.
+    """
     method, _, path = request.partition(" ")
     data = None if body is None else json.dumps(body).encode()
     connection.socket.settimeout(seconds)
@@ -288,18 +296,22 @@ def send(
 
 
 def start_exec(
-    connection: Connection, exec_id: str, seconds: float = ANSWER_S, *, has_terminal: bool = False
+    connection: EngineConnection,
+    exec_id: str,
+    seconds: float = ANSWER_S,
+    *,
+    has_terminal: bool = False,
 ) -> HTTPResponse:
     """Start the command that Docker has prepared as `exec_id`.  Its input and output then go
     through `connection`.
 
-    Raises Refused, OSError or HTTPException.
+    Raises EngineRefused, OSError or HTTPException.
     """
     return send(connection, f"POST /exec/{exec_id}/start", {"Tty": has_terminal}, seconds, _UPGRADE)
 
 
-def answer(connection: Connection) -> HTTPResponse:
-    """Return the response to a request that was already sent.  Raises Refused for an error
+def answer(connection: EngineConnection) -> HTTPResponse:
+    """Return the response to a request that was already sent.  Raises EngineRefused for an error
     status."""
     response = connection.http.getresponse()
     if response.status < 400:
@@ -308,7 +320,7 @@ def answer(connection: Connection) -> HTTPResponse:
         message = response.read().decode(errors="replace")
     with suppress(ValueError, LookupError, TypeError):
         message = str(json.loads(message)["message"])
-    raise Refused(" ".join(message.split()) or response.reason, response.status)
+    raise EngineRefused(" ".join(message.split()) or response.reason, response.status)
 
 
 class Frames:

@@ -79,7 +79,7 @@ class Location(Struct, frozen=True):
         return ["ssh", "-T", "-oBatchMode=yes", "-oClearAllForwardings=yes", *options, "--", target]
 
 
-class Connection:
+class EngineConnection:
     """One HTTP connection to an engine.  One thread uses and closes it, but any thread may call
     `cut`.
     """

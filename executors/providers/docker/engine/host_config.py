@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.docker import settings
-from cluster_reconciler.executors.providers.docker.engine.api import Engine, Json, Refused
+from cluster_reconciler.executors.providers.docker.engine.api import Engine, EngineRefused, Json
 from cluster_reconciler.messages import ProviderMount
 
 PODMAN_WITH_CDI = 5, 4
@@ -104,8 +104,8 @@ def mounted_paths(config: Json) -> list[str]:
 
 
 def check_sources(request: Json, engine: Engine) -> None:
-    """Check that every host path that the create `request` mounts exists.  Raises Refused if one is
-    missing.
+    """Check that every host path that the create `request` mounts exists.  Raises EngineRefused if
+    one is missing.
 
     Given a missing path, Podman silently creates an empty folder, and so does Docker for `Binds`.
     Both have a stricter API that fails instead.  The check uses that API to create a throwaway
@@ -129,10 +129,10 @@ def check_sources(request: Json, engine: Engine) -> None:
         return
     try:
         engine.call(asked, probe)
-    except Refused as refused:
+    except EngineRefused as refused:
         for path in paths:
             if str(refused).endswith((f"exist: {path}", f" {path}: no such file or directory")):
-                raise Refused(f"bind source path does not exist: {path}", 400) from refused
+                raise EngineRefused(f"bind source path does not exist: {path}", 400) from refused
     else:
-        with suppress(Refused):
+        with suppress(EngineRefused):
             engine.call(f"DELETE /containers/{name}?force=1&v=1")

@@ -9,7 +9,7 @@ from time import monotonic
 from urllib.parse import urlencode
 
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.docker.engine.api import Engine, Json, NoAnswer
+from cluster_reconciler.executors.providers.docker.engine.api import Engine, Json, NoEngineAnswer
 from cluster_reconciler.executors.providers.docker.engine.configuration import login_headers
 
 REPORT_EVERY_S = 3.0
@@ -70,7 +70,7 @@ class Pull:
         self.state = "asking the registry"
         try:
             self._pull(headers, began)
-        except (NoAnswer, OSError, HTTPException, ValueError) as error:
+        except (NoEngineAnswer, OSError, HTTPException, ValueError) as error:
             self.fault = f"the pull of {self._image} was interrupted: {error}"
         except ProviderError as error:
             advice = advice_for(str(error), self._image)

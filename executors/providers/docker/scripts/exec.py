@@ -1,10 +1,10 @@
 """The shell code of an exec session in a container.
 
-A session uses two exec instances of the engine.  The first, the reaper, is a `Shell` that writes
-the command to an in-memory file, so that no secret is on a command line.  The second runs that
-command, and records its pid beside the file.  When the session ends for any reason, including a
-broken connection, the reaper sends the command a hang-up.  It then watches the remaining processes,
-so that they do not use up the node's stop time.
+A session uses two exec instances of the engine.  The first, the reaper, is a `ContainerShell` that
+writes the command to an in-memory file, so that no secret is on a command line.  The second runs
+that command, and records its pid beside the file.  When the session ends for any reason, including
+a broken connection, the reaper sends the command a hang-up.  It then watches the remaining
+processes, so that they do not use up the node's stop time.
 """
 
 from shlex import quote

@@ -27,12 +27,12 @@ from cluster_reconciler.executors.providers.docker.disk import Disk
 from cluster_reconciler.executors.providers.docker.engine.api import Engine, Frames, start_exec
 from cluster_reconciler.executors.providers.docker.engine.connection import (
     ANSWER_S,
-    Connection,
+    EngineConnection,
     is_ready,
 )
 from cluster_reconciler.executors.providers.docker.scripts import exec as exec_scripts
 from cluster_reconciler.executors.providers.docker.scripts import node as node_scripts
-from cluster_reconciler.executors.providers.docker.supervisor.shell import Shell
+from cluster_reconciler.executors.providers.docker.supervisor.shell import ContainerShell
 
 ASK_S = 0.5
 """The seconds between checks whether an `exec` command in a container is still running."""
@@ -54,7 +54,7 @@ class Exec:
     """
 
     def __init__(
-        self, engine: Engine, connection: Connection, exec_id: str, *, has_terminal: bool
+        self, engine: Engine, connection: EngineConnection, exec_id: str, *, has_terminal: bool
     ) -> None:
         """Start the exec instance `exec_id` on this connection."""
         self.has_terminal = has_terminal
@@ -148,7 +148,7 @@ class Reaper:
         exec_id = disk.engine.new_exec(disk.container["Id"])
         connection = stack.enter_context(disk.engine.connection())
         try:
-            self._shell = Shell(connection, exec_id, str, math.inf)
+            self._shell = ContainerShell(connection, exec_id, str, math.inf)
             self.ask(exec_scripts.guard(self._key))
         except (ConnectionError, Ended):
             raise ProviderError("its command is just being stopped", advice="try again") from None

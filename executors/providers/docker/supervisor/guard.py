@@ -15,7 +15,7 @@ from time import monotonic
 import msgspec
 
 from cluster_reconciler.executors.log import logger
-from cluster_reconciler.executors.providers.docker.engine.api import WORK_S, Engine, NoAnswer
+from cluster_reconciler.executors.providers.docker.engine.api import WORK_S, Engine, NoEngineAnswer
 from cluster_reconciler.executors.providers.docker.engine.connection import Location
 
 # Each id is written twice: when its container is held, and when it has ended.
@@ -31,7 +31,7 @@ if held:
 """
 
 
-class Guard:
+class ContainerGuard:
     """Kills the registered containers when this process exits, through a helper process.
 
     The helper starts with the first container.  This class is thread-safe.
@@ -101,7 +101,7 @@ def _kill(engine: Engine, containers: Iterable[str], seconds: float) -> list[str
     waiting, killed, end = list(containers), [], monotonic() + seconds
 
     def work() -> None:
-        with suppress(IndexError, NoAnswer):
+        with suppress(IndexError, NoEngineAnswer):
             while container := waiting.pop():
                 engine.signal(container, "KILL")
                 killed.append(container)

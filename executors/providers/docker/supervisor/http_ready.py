@@ -11,7 +11,7 @@ from cluster_reconciler.executors.node.exec.main import not_listening
 from cluster_reconciler.executors.node.frames import DATA_BYTES_MAX
 from cluster_reconciler.executors.node.keeper.http_check import fault_of, no_answer
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.docker.supervisor.shell import Shell
+from cluster_reconciler.executors.providers.docker.supervisor.shell import ContainerShell
 
 LOOK_S = 0.02
 
@@ -30,7 +30,7 @@ class Probe:
         It says more than the HTTP client's error, which is only a closed connection.
         """
 
-    def fault(self, shell: Shell, seconds: float) -> str | None:
+    def fault(self, shell: ContainerShell, seconds: float) -> str | None:
         """Send an HTTP request to test whether the node is ready.  Return None if it is, and
         otherwise the reason.
 

@@ -11,7 +11,7 @@ from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.matrix_files import RESERVED
 from cluster_reconciler.executors.node.globs import covers, parts_of
 from cluster_reconciler.executors.providers.docker.disk import Disk
-from cluster_reconciler.executors.providers.docker.engine.api import NoAnswer
+from cluster_reconciler.executors.providers.docker.engine.api import NoEngineAnswer
 from cluster_reconciler.executors.providers.docker.supervisor import record
 from cluster_reconciler.executors.text import quoted, some
 from cluster_reconciler.messages import BootstrapSessionSpec, Lifecycle, LifeSpec
@@ -102,7 +102,7 @@ def _find(disk: Disk, pattern: str, action: str) -> list[str]:
     is_mount = f"cr_is_mount() {{ {' || '.join(['false', *tests])}; }}"
     search = f"cr_in_mount || cr_find ./ {quote('/'.join(parts_of(pattern)) + '/')} {action}"
     if (printed := disk.run(f"{_FIND}\n{is_mount}\n{search}")) is None:
-        raise NoAnswer("its shell has ended")
+        raise NoEngineAnswer("its shell has ended")
     return os.fsdecode(printed).split("\0")[:-1]
 
 

@@ -14,7 +14,7 @@ from cluster_reconciler.executors.providers.docker.scripts import lives
 from cluster_reconciler.executors.providers.docker.supervisor import record
 from cluster_reconciler.executors.providers.docker.supervisor.record import CAUSES, ContainerLife
 from cluster_reconciler.executors.providers.docker.supervisor.session import Session
-from cluster_reconciler.executors.providers.docker.supervisor.shell import Shell
+from cluster_reconciler.executors.providers.docker.supervisor.shell import ContainerShell
 from cluster_reconciler.messages import EndCause, LifeEnd
 from cluster_reconciler.messages.lives import ANY_LIFE
 
@@ -50,7 +50,7 @@ class LifeSession:
         """Cancel any upload, and prevent the command from starting.  Any thread may call this."""
         self.session.asked_to_end = self.session.uploader.is_cancelled = True
 
-    def live(self, shell: Shell) -> None:
+    def live(self, shell: ContainerShell) -> None:
         """Start the container's command unless it is already running, and monitor it through
         `shell`.
 
@@ -64,7 +64,7 @@ class LifeSession:
         while not self.is_over:
             shell.wait(1)
 
-    def _begin(self, shell: Shell) -> bool:
+    def _begin(self, shell: ContainerShell) -> bool:
         """Start the command unless it has already been started, and return whether it is running
         now.
         """

@@ -21,11 +21,11 @@ from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.keeper.recent_output import (
     REDRAWN,
     RENUMBERED,
-    Allowance,
+    OutputAllowance,
     RecentOutput,
 )
 from cluster_reconciler.executors.node.keeper.spool import SPOOL_COST
-from cluster_reconciler.executors.node.keeper.streams import ESCAPE, READ_BYTES, Lines, Mask
+from cluster_reconciler.executors.node.keeper.streams import ESCAPE, READ_BYTES, LineSplitter, Mask
 from cluster_reconciler.executors.node.machine import how_it_ended
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.node.reasons import LAST_LINES, before_stop_killed
@@ -37,12 +37,15 @@ from cluster_reconciler.executors.provider import (
 )
 from cluster_reconciler.executors.providers.docker.engine.api import (
     Engine,
+    EngineRefused,
     Frames,
     Json,
-    Refused,
     send,
 )
-from cluster_reconciler.executors.providers.docker.engine.connection import ANSWER_S, Connection
+from cluster_reconciler.executors.providers.docker.engine.connection import (
+    ANSWER_S,
+    EngineConnection,
+)
 from cluster_reconciler.executors.providers.docker.scripts.first_process import MARK
 from cluster_reconciler.executors.providers.docker.supervisor.record import CAUSES
 
@@ -78,7 +81,7 @@ _WORDS = rb"(verifying|running|killed|out-of-memory|shm-full|before-stop \w+|end
 _MARKER = re.compile(re.escape(MARK.encode()) + _WORDS)
 
 
-class Output:
+class ContainerOutput:
     """Reads one container's log in a thread, and forwards the node's lines to the reconciler."""
 
     def __init__(
@@ -117,7 +120,7 @@ class Output:
             stream: deque(maxlen=LAST_LINES) for stream in Stream
         }
         self._stages = dict.fromkeys(Stream, b"")
-        self._lines = {stream: Lines(Mask(spec["secrets"])) for stream in Stream}
+        self._lines = {stream: LineSplitter(Mask(spec["secrets"])) for stream in Stream}
         for stream, lines in self._lines.items():
             lines.whole.append(partial(self._keep, stream))
         self._read_to = dict.fromkeys(Stream, (b"", 0))
@@ -127,13 +130,16 @@ class Output:
         self._started = _seconds(container["State"]["StartedAt"])
         self._command_began = self._started
         self._recent, self._position = RecentOutput(), 0
-        self._allowance, self._catch_ups = Allowance(FOLLOWED_COST), Allowance(BURST_COST)
+        self._allowance, self._catch_ups = (
+            OutputAllowance(FOLLOWED_COST),
+            OutputAllowance(BURST_COST),
+        )
         self._whole = SPOOL_COST if "life" in spec and spec["life"]["may_end"] else 0
         """How many more bytes of the container's output may be forwarded before the rate limit
         applies.  Only jobs get this initial allowance, so that their logs are normally complete.
         """
         self._is_behind = False
-        self._connection: Connection | None = None
+        self._connection: EngineConnection | None = None
         self._stop, self._finishing = threading.Event(), threading.Lock()
         self._thread = threading.Thread(target=self._run, name="docker-output", daemon=True)
 
@@ -186,7 +192,7 @@ class Output:
             if self._is_behind:
                 self._is_behind = False
                 self._catch_up()
-                self._allowance = Allowance(FOLLOWED_COST)
+                self._allowance = OutputAllowance(FOLLOWED_COST)
                 self._catch_ups.spend(FOLLOWED_COST, monotonic())
             if not self._read(follow=True):
                 self._read_tail()
@@ -359,9 +365,12 @@ class Output:
 
 def has_exited(engine: Engine, container: str) -> bool:
     """Return whether the container's log shows that its command exited by itself.  Raises
-    NoAnswer."""
+    NoEngineAnswer."""
     request = f"GET /containers/{container}/logs?stdout=1&tail={TAIL_AT_TAKEOVER}"
-    with suppress(Refused, OSError, HTTPException), engine.stream(request, ANSWER_S) as response:
+    with (
+        suppress(EngineRefused, OSError, HTTPException),
+        engine.stream(request, ANSWER_S) as response,
+    ):
         ends = [marker[2] for marker in _MARKER.finditer(response.read()) if marker[2]]
         return bool(ends) and ends[-1].decode(errors="replace") not in CAUSES
     return False

@@ -23,7 +23,7 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.outputs import Fetches, Transfer
 from cluster_reconciler.executors.providers.docker.containers import runs
 from cluster_reconciler.executors.providers.docker.disk import Disk, pieces_of
-from cluster_reconciler.executors.providers.docker.engine.api import Refused
+from cluster_reconciler.executors.providers.docker.engine.api import EngineRefused
 from cluster_reconciler.executors.providers.docker.scripts import lives
 from cluster_reconciler.executors.providers.docker.supervisor import record
 from cluster_reconciler.executors.providers.docker.supervisor.image_files import (
@@ -66,7 +66,7 @@ def is_glob(pattern: str) -> bool:
     return bool(set(pattern) & set("*?["))
 
 
-class Outputs:
+class OutputFetches:
     """Tracks the output fetches of one Docker provider.  Calls for one attempt must not overlap."""
 
     def __init__(self) -> None:
@@ -225,7 +225,7 @@ class Fetch:
             info = self._disk.stat(path)
             if info and info["mode"] & LINK_MODE:
                 return str(info["linkTarget"]) if self._disk.stat(info["linkTarget"]) else None
-        except Refused as refused:
+        except EngineRefused as refused:
             if "too many" not in str(refused):  # Links in a circle.
                 raise
             return None

@@ -20,7 +20,7 @@ from cluster_reconciler.executors.node.machine import LINUX_SIGRTMIN, how_it_end
 from cluster_reconciler.executors.node.protocol import Ready, Spec
 from cluster_reconciler.executors.provider import BootstrapContext, Notices, Stream
 from cluster_reconciler.executors.providers.common.node_spec import node_spec
-from cluster_reconciler.executors.providers.common.reporter import End, Reporter
+from cluster_reconciler.executors.providers.common.reporter import Reporter, UnaskedEnd
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.docker import containers
 from cluster_reconciler.executors.providers.docker.disk import Disk
@@ -30,9 +30,9 @@ from cluster_reconciler.executors.providers.docker.scripts import environment, l
 from cluster_reconciler.executors.providers.docker.scripts import node as node_scripts
 from cluster_reconciler.executors.providers.docker.supervisor.exec import ExecSessions
 from cluster_reconciler.executors.providers.docker.supervisor.http_ready import Probe
-from cluster_reconciler.executors.providers.docker.supervisor.output import Output
+from cluster_reconciler.executors.providers.docker.supervisor.output import ContainerOutput
 from cluster_reconciler.executors.providers.docker.supervisor.record import CAUSES
-from cluster_reconciler.executors.providers.docker.supervisor.shell import Shell
+from cluster_reconciler.executors.providers.docker.supervisor.shell import ContainerShell
 from cluster_reconciler.executors.providers.docker.supervisor.upload import Uploader
 from cluster_reconciler.executors.redaction.secret_references import parts_to_hide
 from cluster_reconciler.messages import BootstrapSessionSpec, Lifecycle
@@ -67,14 +67,14 @@ class Session(Reporter):
         """
         super().__init__(context, life=spec["life"]["number"] if "life" in spec else None)
         self.spec, self.uploader = spec, uploader
-        self.output = Output(disk.engine, disk.container, spec, context)
+        self.output = ContainerOutput(disk.engine, disk.container, spec, context)
         self.disk, self.script = disk, script
         self._mask = Mask(spec["secrets"])
         self._has_warned = False
         self.replaced: Sequence[str] = ()
         """The image's entrypoint if the node's command replaces it, and otherwise empty."""
 
-    def run(self, shell: Shell) -> str:
+    def run(self, shell: ContainerShell) -> str:
         """Upload the node's files, start its command, and monitor the command through `shell`.
 
         The normal way out is an OSError, raised because the shell's connection closes when the
@@ -90,7 +90,7 @@ class Session(Reporter):
             return reasons.ANOTHER_BOOT
         return self.supervise(shell)
 
-    def supervise(self, shell: Shell) -> str:
+    def supervise(self, shell: ContainerShell) -> str:
         """Keep checking that the running command is ready and healthy.  Return only when a check
         fails, with a message that says why.
         """
@@ -105,7 +105,7 @@ class Session(Reporter):
         advice = _memory_advice(self.disk.container)
         return f"{cause}; one of its processes ran out of memory{advice}{details}"
 
-    def _until_faulty(self, shell: Shell) -> str:
+    def _until_faulty(self, shell: ContainerShell) -> str:
         stage = shell.ask(node_scripts.STAGE)
         self.output.follow(was_ready=stage == "ready")
         if stage != "ready":
@@ -120,7 +120,7 @@ class Session(Reporter):
     def _report(self, stage: str) -> None:
         self.reach(stage, *(self.output.numbers[stream] for stream in Stream))
 
-    def _until_running(self, shell: Shell) -> str | None:
+    def _until_running(self, shell: ContainerShell) -> str | None:
         self._report("verifying")
         before, since, limit = "", monotonic(), self.spec["verify_time"]
         while (stage := shell.ask(node_scripts.STAGE)) not in {"running", "ready"}:
@@ -133,7 +133,7 @@ class Session(Reporter):
         self._report("running")
         return None
 
-    def _until_ready(self, shell: Shell) -> str | None:
+    def _until_ready(self, shell: ContainerShell) -> str | None:
         ready, since, fault = self.spec["ready"], monotonic(), None
         if ready is None:
             shell.wait(self.spec["ready_after"])
@@ -147,7 +147,7 @@ class Session(Reporter):
             shell.wait(pause_after(monotonic() - since))
         return self.with_details(reasons.not_ready(ready["timeout"], fault))
 
-    def _until_failed(self, shell: Shell) -> str:
+    def _until_failed(self, shell: ContainerShell) -> str:
         ready, failures = self.spec["ready"], 0
         while True:
             shell.wait((ready["every"] if ready else None) or math.inf)
@@ -157,7 +157,7 @@ class Session(Reporter):
             if fault and failures >= ready["failures"]:
                 return self.with_details(reasons.check_failed(failures, fault))
 
-    def _check(self, shell: Shell, ready: Ready, seconds: float) -> str | None:
+    def _check(self, shell: ContainerShell, ready: Ready, seconds: float) -> str | None:
         """Run the ready check once.  Return why it failed, or None if it passed."""
         if url := ready.get("http"):
             fault = self._request(shell, url, ready["port"] or 0, seconds)
@@ -183,7 +183,7 @@ class Session(Reporter):
             logger.warning("{}: not ready yet: {}", self.context.identity.node, fault)
         return fault
 
-    def _request(self, shell: Shell, url: str, port: int, seconds: float) -> str | None:
+    def _request(self, shell: ContainerShell, url: str, port: int, seconds: float) -> str | None:
         if not shell.ask(node_scripts.listens(port)):  # That needs no new process in the container.
             return "connection refused"
         exec_sessions, container = ExecSessions(self.disk.engine), self.disk.container["Id"]
@@ -192,16 +192,16 @@ class Session(Reporter):
             shell.ask()  # The end of the node ends a check too.  Then this raises.
         return fault
 
-    def why_ended(self, container: Json | None) -> End:
+    def why_ended(self, container: Json | None) -> UnaskedEnd:
         """Work out why the node has ended, from its log and the container's state."""
         if container is None or container["State"]["Status"] == "removing":
-            return End("its container was removed")
+            return UnaskedEnd("its container was removed")
         stage, code = self.output.end or ("running", container["State"]["ExitCode"])
         if stage in CAUSES:
-            return End(CAUSES[stage])
+            return UnaskedEnd(CAUSES[stage])
         return self.why_exited(container, stage, code, self.output.ran or 0.0)
 
-    def why_exited(self, container: Json, stage: str, code: int, ran: float) -> End:
+    def why_exited(self, container: Json, stage: str, code: int, ran: float) -> UnaskedEnd:
         """Explain to the user why the container's command exited with `code` after `ran` seconds.
 
         `stage` says how far the start had got.  For example, "shell" means that the image lacks the
@@ -209,11 +209,13 @@ class Session(Reporter):
         """
         if stage == "shell":
             name = self.spec["shell"][0]
-            return End(f"the image has no shell `{name}`; use one that has it, or change shell")
+            return UnaskedEnd(
+                f"the image has no shell `{name}`; use one that has it, or change shell"
+            )
         if stage == "port" and (ready := self.spec["ready"]):
             taken = f"port {ready['port']} is taken by another program"
             advice = "ready.port_step gives each node of a group its own"
-            return End(f"{taken} or node; end that, or choose another port: {advice}")
+            return UnaskedEnd(f"{taken} or node; end that, or choose another port: {advice}")
         limit = container["HostConfig"].get("Memory")
         is_killed = code == 128 + signal.SIGKILL
         # What the engine says of a container with lives may be about an earlier life.
@@ -226,7 +228,7 @@ class Session(Reporter):
         elif 128 < code < 128 + LINUX_SIGRTMIN:
             cause = how_it_ended(128 - code)
         elif code == 0 and "life" in self.spec and self.spec["life"]["may_end"]:
-            return End(how_it_ended(code), code)
+            return UnaskedEnd(how_it_ended(code), code)
         else:
             cause = reasons.exited(code, ran, self._last_words(stage))
             if code != 0:
@@ -236,9 +238,9 @@ class Session(Reporter):
         if lacked_memory and not is_killed:
             cause = self.for_memory(cause)
         if stage.startswith("verify"):
-            return End(self.with_details(f"`verify` {cause}", stage))
+            return UnaskedEnd(self.with_details(f"`verify` {cause}", stage))
         # From an engine, a negative code is no signal.
-        return End(self.with_details(cause, stage), code if code >= 0 else None)
+        return UnaskedEnd(self.with_details(cause, stage), code if code >= 0 else None)
 
     def _shm_advice(self, container: Json, code: int) -> str:
         is_full, size = self.output.filled_shm, container["HostConfig"].get("ShmSize")

@@ -4,14 +4,17 @@ import os
 from collections.abc import Callable
 from time import monotonic
 
-from cluster_reconciler.executors.node.keeper.streams import READ_BYTES, Lines, Mask
+from cluster_reconciler.executors.node.keeper.streams import READ_BYTES, LineSplitter, Mask
 from cluster_reconciler.executors.providers.docker.engine.api import Frames, start_exec
-from cluster_reconciler.executors.providers.docker.engine.connection import ANSWER_S, Connection
+from cluster_reconciler.executors.providers.docker.engine.connection import (
+    ANSWER_S,
+    EngineConnection,
+)
 from cluster_reconciler.executors.providers.docker.scripts import node as node_scripts
 from cluster_reconciler.executors.providers.docker.scripts.first_process import MARK
 
 
-class Shell:
+class ContainerShell:
     """A connection to a shell that runs the provider's scripts in a container.  It is not
     thread-safe.
 
@@ -19,7 +22,7 @@ class Shell:
     """
 
     def __init__(
-        self, connection: Connection, exec_id: str, beat: Callable[[], str], every: float
+        self, connection: EngineConnection, exec_id: str, beat: Callable[[], str], every: float
     ) -> None:
         """Start the shell in the container.  `beat` returns shell code for a heartbeat, which is
         sent at least once in `every` seconds.
@@ -29,7 +32,7 @@ class Shell:
         start_exec(connection, exec_id).close()
         self._socket, self._beat, self._every = connection.socket, beat, every
         self._frames = Frames()
-        self._lines = Lines(Mask([]))
+        self._lines = LineSplitter(Mask([]))
         self._lines.whole.append(self._take)
         self._messages: dict[str, str] = {}
         self._last_line = ""

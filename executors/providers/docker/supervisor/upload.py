@@ -20,9 +20,9 @@ from typing import TypeVar
 
 from cluster_reconciler.executors import code
 from cluster_reconciler.executors.named_inputs import excluded_from_copy
-from cluster_reconciler.executors.node.spoiled import Guard, conversions_of
+from cluster_reconciler.executors.node.spoiled import FileGuard, conversions_of
 from cluster_reconciler.executors.node.trees.listing import Entry, Tree, name_of
-from cluster_reconciler.executors.node.trees.stream import Progress
+from cluster_reconciler.executors.node.trees.stream import TransferProgress
 from cluster_reconciler.executors.provider import ProviderError, Wait
 from cluster_reconciler.executors.providers.common.reporter import copy_text
 from cluster_reconciler.executors.providers.common.restoring import (
@@ -32,13 +32,13 @@ from cluster_reconciler.executors.providers.common.restoring import (
 )
 from cluster_reconciler.executors.providers.docker.containers import COPY_OF, OWN_FOLDER
 from cluster_reconciler.executors.providers.docker.disk import Disk, entry
-from cluster_reconciler.executors.providers.docker.engine.api import Json, NoAnswer
+from cluster_reconciler.executors.providers.docker.engine.api import Json, NoEngineAnswer
 from cluster_reconciler.executors.providers.docker.scripts import node as node_scripts
 from cluster_reconciler.executors.providers.docker.supervisor.image_files import (
     PATHS_AT_ONCE,
     remove_old_data,
 )
-from cluster_reconciler.executors.providers.docker.supervisor.shell import Shell
+from cluster_reconciler.executors.providers.docker.supervisor.shell import ContainerShell
 from cluster_reconciler.messages import BootstrapSessionSpec, Lifecycle, LifeSpec
 
 NOTE = "supplied"
@@ -89,21 +89,21 @@ class Uploader:
         """The fingerprint of the code that is in the container, or "" if there is none."""
         self._has: Json = {}
         self._owner = 0, 0
-        self._shell: Shell | None = None
+        self._shell: ContainerShell | None = None
         self._progress: Callable[[], None] = lambda: None
         self._reported_at = 0.0
-        self._title, self._done = "", Progress()
+        self._title, self._done = "", TransferProgress()
 
     def recall(self) -> None:
         """Read the container's record of which code and inputs it already has."""
         self._has = uploaded(self._disk)
         self.fingerprint = self._has.get("code", {}).get("name", "")
 
-    def bring(self, shell: Shell, progress: Callable[[], None]) -> str | None:
+    def bring(self, shell: ContainerShell, progress: Callable[[], None]) -> str | None:
         """Upload the code and input files that the container does not have yet.
 
         Return None on success, and an error message on a permanent failure.  A temporary failure
-        raises NoAnswer or OSError.  `progress` is called periodically during a long upload.
+        raises NoEngineAnswer or OSError.  `progress` is called periodically during a long upload.
         """
         self._progress, self._reported_at = progress, time.monotonic()
         uid, gid, *is_foreign = shell.ask(node_scripts.USER).split()
@@ -116,7 +116,7 @@ class Uploader:
                 self._remove_old_data()
                 self._bring_code()
                 self._bring_inputs()
-        except NoAnswer:
+        except NoEngineAnswer:
             raise
         except (ProviderError, OSError, tarfile.TarError) as error:
             return f"its files cannot be copied to {self._disk.folder}: {error}"
@@ -152,7 +152,7 @@ class Uploader:
             if kind == "bind" and _is_in(self._disk.folder, mount):
                 cause = f"that would overwrite the files of the host that are mounted at {mount}"
                 raise ProviderError(cause, advice="remove `copy`, or mount them elsewhere")
-        self._title, self._done = os.path.basename(self._folder) or "code", Progress()
+        self._title, self._done = os.path.basename(self._folder) or "code", TransferProgress()
         if name:
             self._put("code", name, self._waiting_for(lambda _: code.saved_tree(self._snapshot)))
         else:
@@ -171,13 +171,13 @@ class Uploader:
         """
         if self._life.has_inputs and not self._has.get("inputs", {}).get("name"):
             self._refuse_mounted()
-            self._title, self._done = "inputs", Progress()
+            self._title, self._done = "inputs", TransferProgress()
             tree = partial(self._waiting_for, lambda stop: code.inputs_tree(self._life, stop=stop))
             code.until_steady(lambda: self._put("inputs", "all", tree()))
         elif self._guard:
             code.until_steady(partial(self._restore, self._guard))
 
-    def _restore(self, guard: Guard) -> None:
+    def _restore(self, guard: FileGuard) -> None:
         """Upload those guarded files again that an earlier try has changed or removed."""
         note = self._has["inputs"]
         lines = {path: line for path, line in note.get("guarded", {}).items() if guard.guards(path)}
@@ -208,7 +208,7 @@ class Uploader:
         script = "\n".join([_LOOK, *(f"cr_look {quote(f'./{path}')}" for path in paths)])
         printed = self._waiting_for(lambda _: self._disk.run(script)) if paths else b""
         if printed is None:
-            raise NoAnswer("its shell has ended")
+            raise NoEngineAnswer("its shell has ended")
         return dict(zip(paths, printed.decode(), strict=True))
 
     def _refuse_mounted(self) -> None:
@@ -262,7 +262,7 @@ class Uploader:
 
     def _send(self, tree: Tree, lacking: set[str]) -> None:
         entries = [item for item in tree.entries if item.path in lacking]
-        self._done = Progress()
+        self._done = TransferProgress()
         self._done.begin(entries, {n: 0 for n, item in enumerate(entries) if item.size})
         self._disk.put(
             self._disk.folder,
@@ -295,7 +295,7 @@ class Uploader:
             batch = lines[start : start + PATHS_AT_ONCE]
             printed = self._disk.run("\n".join([node_scripts.REMOVE, *batch]))
             if printed is None:
-                raise NoAnswer("its shell has ended")
+                raise NoEngineAnswer("its shell has ended")
             if printed:
                 cause = "the image has no `rm`, so files that were deleted from `copy` would stay"
                 raise ProviderError(cause, advice="use an image that has it")
@@ -333,15 +333,15 @@ class Uploader:
             pool.shutdown(wait=False)
 
     def _go_on(self) -> None:
-        """Send a heartbeat and report progress if they are due.  Raise NoAnswer if the upload is
-        cancelled.
+        """Send a heartbeat and report progress if they are due.  Raise NoEngineAnswer if the upload
+        is cancelled.
         """
         if self.is_cancelled or self._shell is None:
-            raise NoAnswer("the copy was cancelled")
+            raise NoEngineAnswer("the copy was cancelled")
         try:
             self._shell.keep_alive()
         except OSError as error:
-            raise NoAnswer(str(error)) from error
+            raise NoEngineAnswer(str(error)) from error
         if (now := time.monotonic()) - self._reported_at >= REPORT_S:
             self._reported_at = now
             self._waits(Wait(copy_text(self._title, "its container", self._done)))

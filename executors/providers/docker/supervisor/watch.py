@@ -12,14 +12,14 @@ from http.client import HTTPException
 from time import monotonic
 
 from cluster_reconciler.executors.provider import ProviderError, Wait
-from cluster_reconciler.executors.providers.common.reporter import End
+from cluster_reconciler.executors.providers.common.reporter import UnaskedEnd
 from cluster_reconciler.executors.providers.docker.containers import runs, stop_time_of
-from cluster_reconciler.executors.providers.docker.engine.api import Engine, Json, NoAnswer
-from cluster_reconciler.executors.providers.docker.engine.connection import Connection
+from cluster_reconciler.executors.providers.docker.engine.api import Engine, Json, NoEngineAnswer
+from cluster_reconciler.executors.providers.docker.engine.connection import EngineConnection
 from cluster_reconciler.executors.providers.docker.scripts import node as node_scripts
 from cluster_reconciler.executors.providers.docker.supervisor.life_session import LifeSession
 from cluster_reconciler.executors.providers.docker.supervisor.session import Session
-from cluster_reconciler.executors.providers.docker.supervisor.shell import Shell
+from cluster_reconciler.executors.providers.docker.supervisor.shell import ContainerShell
 
 BEAT_S = 5.0
 RETRY_S = 1.0
@@ -60,7 +60,7 @@ class Contact:
         self._lost_after, self.alone_max = lost_after, alone_max
         self.silent_since: float | None = None
         """The time since which the container has not answered although its engine does, or None."""
-        self._connection: Connection | None = None
+        self._connection: EngineConnection | None = None
 
     def stop(self) -> None:
         """Stop watching the container, and cancel any upload.  Its output is still read."""
@@ -76,8 +76,10 @@ class Contact:
             connection.cut()
 
     def attend(
-        self, serve: Callable[[Shell], End | None], look: Callable[[str], End | None]
-    ) -> End | None:
+        self,
+        serve: Callable[[ContainerShell], UnaskedEnd | None],
+        look: Callable[[str], UnaskedEnd | None],
+    ) -> UnaskedEnd | None:
         """Connect to a shell in the container, and call `serve(shell)` to monitor the node.  If the
         connection fails, call `look(error_message)` to find out what happened.
 
@@ -98,12 +100,12 @@ class Contact:
                 self.waits(Wait(f"an answer of the Docker engine at {url}", unreachable=True))
                 return None
 
-    def _talk(self, serve: Callable[[Shell], End | None]) -> End | None:
+    def _talk(self, serve: Callable[[ContainerShell], UnaskedEnd | None]) -> UnaskedEnd | None:
         exec_id = self.engine.new_exec(self.container)
         with self.engine.connection() as self._connection:
             if self.stopped.is_set():
                 return None
-            shell = Shell(self._connection, exec_id, self._beat, self.every)
+            shell = ContainerShell(self._connection, exec_id, self._beat, self.every)
             self.silent_since = None
             self.waits(None)
             return serve(shell)
@@ -112,19 +114,19 @@ class Contact:
         stop_time = stop_time_of(self.details, self.session.spec if self.session else None)
         return node_scripts.beat(secrets.token_hex(4), math.ceil(self.alone_max), stop_time)
 
-    def silence(self, details: Json, fault: str) -> End | None:
+    def silence(self, details: Json, fault: str) -> UnaskedEnd | None:
         """Record that the container has failed to answer, for the reason `fault`.  `details` is the
         result of inspecting the container.
 
-        Return None until it has been silent for `lost_after` seconds.  Then return an `End` that
-        declares the node lost.
+        Return None until it has been silent for `lost_after` seconds.  Then return an `UnaskedEnd`
+        that declares the node lost.
         """
         if self.silent_since is None:
             self.silent_since = monotonic()
             return None
         fault = "it is paused" if details["State"].get("Paused") else fault
         if (left := self.silent_since + self._lost_after - monotonic()) <= 0:
-            return End(f"its container did not answer for {self._lost_after:g} s: {fault}")
+            return UnaskedEnd(f"its container did not answer for {self._lost_after:g} s: {fault}")
         self.waits(Wait(f"an answer of its container: {fault}", left, unreachable=True))
         return None
 
@@ -156,7 +158,7 @@ class NodeWatch:
                 end = contact.attend(self._serve, self._look)
                 if end and contact.session and not contact.stopped.is_set():
                     contact.session.fail(end.reason, end.exit_code)
-                    with suppress(NoAnswer):
+                    with suppress(NoEngineAnswer):
                         contact.engine.signal(contact.container, "TERM")
                     return
                 contact.stopped.wait(min(RETRY_S, contact.every))
@@ -167,13 +169,13 @@ class NodeWatch:
         finally:
             contact.waits(None)
 
-    def _serve(self, shell: Shell) -> End | None:
+    def _serve(self, shell: ContainerShell) -> UnaskedEnd | None:
         contact = self.contact
         while not contact.wake.wait(contact.every):
             shell.ask()
-        return End(contact.session.run(shell)) if contact.session else None
+        return UnaskedEnd(contact.session.run(shell)) if contact.session else None
 
-    def _look(self, fault: str) -> End | None:
+    def _look(self, fault: str) -> UnaskedEnd | None:
         """Find out why the connection to the container's shell broke with the error `fault`.
         Return why the node has ended, or None if it may still be running.
         """
@@ -232,7 +234,7 @@ class LifeWatch:
             try:
                 end = contact.attend(self._serve, self._look)
             except Exception as error:  # noqa: BLE001 - a node that nobody watches must not stay ready
-                end = End(_cannot_be_watched(error))
+                end = UnaskedEnd(_cannot_be_watched(error))
             if end:
                 life = life or self._open_life()
                 if life and not contact.stopped.is_set():
@@ -246,7 +248,7 @@ class LifeWatch:
         life = self.life
         return life if life and not life.is_over else None
 
-    def _serve(self, shell: Shell) -> None:
+    def _serve(self, shell: ContainerShell) -> None:
         contact = self.contact
         try:
             while not contact.stopped.is_set():
@@ -261,7 +263,7 @@ class LifeWatch:
         finally:
             self._served, self._talked_at = None, monotonic()
 
-    def _look(self, fault: str) -> End | None:
+    def _look(self, fault: str) -> UnaskedEnd | None:
         contact = self.contact
         if (life := self._open_life()) is None:
             contact.silent_since = None

@@ -22,11 +22,16 @@ from cluster_reconciler.executors.providers.docker.containers import (
     stop_time_of,
 )
 from cluster_reconciler.executors.providers.docker.disk import Disk
-from cluster_reconciler.executors.providers.docker.engine.api import Engine, Json, NoAnswer, Refused
+from cluster_reconciler.executors.providers.docker.engine.api import (
+    Engine,
+    EngineRefused,
+    Json,
+    NoEngineAnswer,
+)
 from cluster_reconciler.executors.providers.docker.engine.connection import ANSWER_S
 from cluster_reconciler.executors.providers.docker.scripts import lives
 from cluster_reconciler.executors.providers.docker.supervisor import record
-from cluster_reconciler.executors.providers.docker.supervisor.guard import Guard
+from cluster_reconciler.executors.providers.docker.supervisor.guard import ContainerGuard
 from cluster_reconciler.executors.providers.docker.supervisor.life_session import LifeSession
 from cluster_reconciler.executors.providers.docker.supervisor.session import Session
 from cluster_reconciler.executors.providers.docker.supervisor.watch import (
@@ -59,7 +64,7 @@ class Watches:
         """The seconds without a heartbeat after which a container stops itself."""
         self.finishes_jobs = False
         self.jobs: set[AttemptIdentity] = set()
-        self.limits, self._guard = StopLimits(), Guard(engine)
+        self.limits, self._guard = StopLimits(), ContainerGuard(engine)
         self._lock = threading.Lock()
         self._watches: dict[AttemptIdentity, Watch] = {}
         self._closed = False
@@ -69,7 +74,7 @@ class Watches:
 
     def watch(self, identity: AttemptIdentity, container: Json) -> Watch:
         """Start supervising the container unless that has begun, and return the object that does
-        it.  Raises NoAnswer after `close`.
+        it.  Raises NoEngineAnswer after `close`.
         """
 
         def waits(wait: Wait | None) -> None:
@@ -77,7 +82,7 @@ class Watches:
 
         with self._lock:
             if self._closed:
-                raise NoAnswer("the Docker provider is closed", advice="make another one")
+                raise NoEngineAnswer("the Docker provider is closed", advice="make another one")
             if identity not in self._watches:
                 contact = Contact(self._engine, container, self._lost_after, self.alone_max, waits)
                 self._set_terms(identity, contact)
@@ -214,7 +219,7 @@ class Watches:
         """
         began, stop_time, is_killed = 0.0, cache(stop_time), False
         if container["State"].get("Paused"):
-            with suppress(Refused):  # An earlier TERM may have done it.
+            with suppress(EngineRefused):  # An earlier TERM may have done it.
                 self._engine.call(f"POST /containers/{container['Id']}/unpause")
         while is_killed or not is_idle():
             began = began or monotonic()

@@ -17,7 +17,7 @@ from msgspec import Meta, Struct
 from cluster_reconciler.executors.checkpoints import CopyOrder, name_of_copy
 from cluster_reconciler.executors.node.agent.send_checkpoints import WHOLE
 from cluster_reconciler.executors.node.checkpoints import QUIET_S
-from cluster_reconciler.executors.node.trees.stream import Reader
+from cluster_reconciler.executors.node.trees.stream import SectionReader
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.base_folder import Base
 from cluster_reconciler.executors.providers.common.outputs import Transfer
@@ -26,7 +26,7 @@ from cluster_reconciler.executors.providers.remote.agent.bulk import open_bulk
 from cluster_reconciler.executors.providers.remote.agent.download import About, receive_tree
 from cluster_reconciler.executors.providers.remote.agent.link import Unreachable
 from cluster_reconciler.executors.providers.remote.agent.links import Links
-from cluster_reconciler.executors.providers.remote.agent.node import Node
+from cluster_reconciler.executors.providers.remote.agent.node import RemoteNode
 from cluster_reconciler.executors.providers.remote.transport.channel import Fault
 from cluster_reconciler.messages import Fetched, Saved
 
@@ -36,7 +36,7 @@ class _Header(Struct, frozen=True):
     ago: Annotated[float, Meta(ge=0, le=1e10)]
 
 
-def has_news(links: Links, node: Node, order: CopyOrder) -> bool:
+def has_news(links: Links, node: RemoteNode, order: CopyOrder) -> bool:
     """Ask the node's machine whether its checkpoint files have changed since they were last
     downloaded.  Return False if it has none or is unreachable.
     """
@@ -47,7 +47,7 @@ def has_news(links: Links, node: Node, order: CopyOrder) -> bool:
         return False
 
 
-def copy(node: Node, order: CopyOrder, quiet: float = QUIET_S) -> Saved:
+def copy(node: RemoteNode, order: CopyOrder, quiet: float = QUIET_S) -> Saved:
     """Download the node's current checkpoints into a new folder.
 
     If the connection breaks, the next copy reuses what has already arrived.
@@ -63,7 +63,7 @@ def copy(node: Node, order: CopyOrder, quiet: float = QUIET_S) -> Saved:
     def bring(transfer: Transfer) -> Sequence[str]:
         nonlocal written
         with open_bulk(node.link, request, order.cancelled) as bulk:
-            reader = Reader(bulk.pieces())
+            reader = SectionReader(bulk.pieces())
             header = msgspec.json.decode(
                 b"".join(itertools.islice(reader.section(), 2)), type=_Header
             )

@@ -18,7 +18,7 @@ from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.agent.send import all_of
 from cluster_reconciler.executors.node.files import has_room
 from cluster_reconciler.executors.node.trees.listing import BadStream, Entry, unpacked
-from cluster_reconciler.executors.node.trees.stream import BEAT, Reader, naming, wanted_in
+from cluster_reconciler.executors.node.trees.stream import BEAT, SectionReader, naming, wanted_in
 from cluster_reconciler.executors.node.trust import make_private
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.base_folder import Base
@@ -26,7 +26,7 @@ from cluster_reconciler.executors.providers.common.outputs import Fetches, Trans
 from cluster_reconciler.executors.providers.remote.agent.bulk import LOOK_S, Bulk, open_bulk
 from cluster_reconciler.executors.providers.remote.agent.link import AgentFailed, Link, Message
 from cluster_reconciler.executors.providers.remote.agent.links import Links
-from cluster_reconciler.executors.providers.remote.agent.node import Node
+from cluster_reconciler.executors.providers.remote.agent.node import RemoteNode
 from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.transport.channel import Fault
 from cluster_reconciler.executors.providers.state_dir import UNFETCHED, default_state_dir
@@ -87,11 +87,11 @@ class About(Struct, frozen=True):
 
 class _Sender(Struct):
     """Asks the remote machine for the hashes of its files during a download, so that unchanged
-    files need not be transferred.  Implements `base_folder.Sender`.
+    files need not be transferred.  Implements `base_folder.DownloadSender`.
     """
 
     bulk: Bulk
-    reader: Reader
+    reader: SectionReader
     beat_s: float
     beaten_at: float = 0.0
 
@@ -169,7 +169,7 @@ class Download:
         if (about := self._over_the_link(transfer, request)) is None:
             request |= {"t": "send", "compares": transfer.base is not None}
             with open_bulk(self._link, request, transfer.cancelled) as bulk:
-                reader = Reader(bulk.pieces())
+                reader = SectionReader(bulk.pieces())
                 about = _begin(reader, transfer)
                 receive_tree(self._link, bulk, reader, transfer, about, self._smallest_first)
         if about.unchanged:
@@ -190,7 +190,7 @@ class Download:
         transfer.raise_if_cancelled()
         if not stream:
             return None
-        reader = Reader([stream])
+        reader = SectionReader([stream])
         about = _begin(reader, transfer)
         entries = _list_in(reader, transfer)
         with transfer.listed(entries, about.unreadable, about.large_links) as receiver:
@@ -217,7 +217,7 @@ def _small_outputs(link: Link, request: Message) -> bytes:
     return b""
 
 
-def _begin(reader: Reader, transfer: Transfer) -> About:
+def _begin(reader: SectionReader, transfer: Transfer) -> About:
     transfer.trouble = None
     about = msgspec.json.decode(b"".join([*itertools.islice(reader.section(), 2)]), type=About)
     transfer.is_cut = UNSET if about.is_cut is None else about.is_cut
@@ -226,7 +226,7 @@ def _begin(reader: Reader, transfer: Transfer) -> About:
     return about
 
 
-def _list_in(reader: Reader, transfer: Transfer) -> Sequence[Entry]:
+def _list_in(reader: SectionReader, transfer: Transfer) -> Sequence[Entry]:
     entries = unpacked(reader.section())
     transfer.recent = wanted_in(reader.section(), entries).keys()
     return entries
@@ -235,7 +235,7 @@ def _list_in(reader: Reader, transfer: Transfer) -> Sequence[Entry]:
 def receive_tree(
     link: Link,
     bulk: Bulk,
-    reader: Reader,
+    reader: SectionReader,
     transfer: Transfer,
     about: About,
     smallest_first: bool = False,
@@ -279,7 +279,7 @@ class Rescue(Struct):
     why_cut: str = ""
     saved: Sequence[str] = ()
 
-    def poll(self, fetches: Fetches, node: Node) -> Fetched | Fetching:
+    def poll(self, fetches: Fetches, node: RemoteNode) -> Fetched | Fetching:
         """Continue downloading a job's undeclared output files, which would be lost with its
         machine.
 
@@ -318,7 +318,7 @@ class Rescue(Struct):
             logger.warning(text, identity.node, lost, self.why_cut)
 
 
-def rescue_after(fetched: Fetched, folder: str, links: Links, node: Node) -> Rescue | None:
+def rescue_after(fetched: Fetched, folder: str, links: Links, node: RemoteNode) -> Rescue | None:
     """Prepare to download a job's undeclared output files if one of its `outputs` patterns matched
     nothing.
 
@@ -330,7 +330,7 @@ def rescue_after(fetched: Fetched, folder: str, links: Links, node: Node) -> Res
     return _rescue(fetched, target, links, node) if fetched.missing else None
 
 
-def rescue_undeclared(links: Links, node: Node) -> Rescue | None:
+def rescue_undeclared(links: Links, node: RemoteNode) -> Rescue | None:
     """Prepare a download that saves the files of a job that declares no `outputs`.  The files will
     go to the local state directory.
 
@@ -362,7 +362,7 @@ def rescued_of(run_id: RunId) -> list[str]:
     return sorted(rescued)
 
 
-def _rescue(fetched: Fetched, target: str, links: Links, node: Node) -> Rescue | None:
+def _rescue(fetched: Fetched, target: str, links: Links, node: RemoteNode) -> Rescue | None:
     files = []
     with suppress(ProviderError):
         files = links.run(node.link.ask_within(STRAYS_S, "strays", name=node.name))["files"]

@@ -15,11 +15,11 @@ from contextlib import suppress
 from functools import partial
 
 from cluster_reconciler.executors.inside import Request, Sync
-from cluster_reconciler.executors.node.exec.client import Client, Ended, Order
+from cluster_reconciler.executors.node.exec.client import Client, Ended, ExecOrder
 from cluster_reconciler.executors.node.exec.tunnels import PIECE_BYTES
 from cluster_reconciler.executors.node.frames import LOOK_S, Kind, has_left
 from cluster_reconciler.executors.node.trees.listing import BadStream
-from cluster_reconciler.executors.node.trees.stream import Reader
+from cluster_reconciler.executors.node.trees.stream import SectionReader
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.exec import Setting, first_bytes
 from cluster_reconciler.executors.providers.remote.agent.bulk import open_bulk
@@ -29,7 +29,7 @@ from cluster_reconciler.executors.providers.remote.agent.link import (
     Message,
     happens,
 )
-from cluster_reconciler.executors.providers.remote.agent.node import Node
+from cluster_reconciler.executors.providers.remote.agent.node import RemoteNode
 from cluster_reconciler.executors.providers.remote.transport.channel import Fault
 
 LOGIN_S = 20.0
@@ -43,7 +43,7 @@ _relays: set[asyncio.Task[None]] = set()
 """References to the running relay tasks, because an event loop does not keep its tasks alive."""
 
 
-async def open_exec(node: Node, request: Request | Sync) -> socket.socket:
+async def open_exec(node: RemoteNode, request: Request | Sync) -> socket.socket:
     """Start an exec or a file sync in the node, and return the client's socket to it."""
     link = node.link
     await happens(link.tried, LOGIN_S)  # A reconciler that has just started is still connecting.
@@ -51,7 +51,7 @@ async def open_exec(node: Node, request: Request | Sync) -> socket.socket:
         raise ProviderError(link.trouble())
     folder = f"{link.machine.get('root')}/{node.name}"
     setting = Setting.of(node.session.spec if node.session else None)
-    where: Order = {"folder": folder, "work": f"{folder}/work", "is_remote": True}
+    where: ExecOrder = {"folder": folder, "work": f"{folder}/work", "is_remote": True}
     where["env"] = link.variables()
     try:
         first = first_bytes(request, setting, where, compiled=False)
@@ -76,7 +76,7 @@ async def open_exec(node: Node, request: Request | Sync) -> socket.socket:
 
 
 def _relay_beside(
-    node: Node, order: Message, client: Client, instead: Callable[[], object]
+    node: RemoteNode, order: Message, client: Client, instead: Callable[[], object]
 ) -> None:
     """Relay a large file sync between the client and the node's machine, over a dedicated
     connection.  `order` is the request to send to the machine.
@@ -87,7 +87,7 @@ def _relay_beside(
     bulk = None
     try:
         with open_bulk(node.link, order, node.is_leaving) as bulk:
-            reader, turn = Reader(bulk.pieces()), client.input() if order["name"] else ()
+            reader, turn = SectionReader(bulk.pieces()), client.input() if order["name"] else ()
             while True:
                 for data in turn:
                     bulk.write(data)

@@ -10,7 +10,7 @@ from msgspec import Struct
 from cluster_reconciler.executors.fleet import HostGpu
 from cluster_reconciler.executors.node.gpus.records import Claim, Device, Reservation, Survey
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.gpus.choice import Requirement, variables
+from cluster_reconciler.executors.providers.gpus.choice import GpuRequirement, variables
 from cluster_reconciler.executors.providers.gpus.queue import GpuQueue
 from cluster_reconciler.executors.providers.remote.agent.link import Link, Message
 from cluster_reconciler.executors.providers.remote.agent.links import Links
@@ -73,7 +73,7 @@ class NodeGpus(Struct, frozen=True):
     queue: GpuQueue
     identity: AttemptIdentity
     site: HostSite
-    requirement: Requirement | None
+    requirement: GpuRequirement | None
 
     def adopt(self, uuids: Sequence[str]) -> dict[str, str]:
         """Record that the node already holds these GPUs, and return the environment variables that

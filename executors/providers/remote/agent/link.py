@@ -1,7 +1,7 @@
 """Keeps one connection to a machine's agent, and reconnects whenever it breaks.
 
 Both sides count silence as a break.  A break says nothing about the nodes: their keepers go on for
-`Settings.orphan_after`, and wait for the next connection.
+`LinkSettings.orphan_after`, and wait for the next connection.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ from cluster_reconciler.executors.providers.remote.transport.channel import (
     PYTHON_S,
     Channel,
     Fault,
-    Phase,
+    ReachPhase,
     last_line,
     no_python,
 )
@@ -60,7 +60,7 @@ LOGINS_MAX = 4
 _CHECK = "check the machine and its network"
 
 
-class Settings(Struct, frozen=True):
+class LinkSettings(Struct, frozen=True):
     """The settings shared by all of a provider's connections to machines.  Times are in seconds."""
 
     python: str
@@ -118,7 +118,7 @@ class Link:
     """
 
     def __init__(
-        self, address: Address, settings: Settings, changed: Callable[["Link"], None]
+        self, address: Address, settings: LinkSettings, changed: Callable[["Link"], None]
     ) -> None:
         """Start connecting to the machine at `address` in the background.
 
@@ -229,10 +229,10 @@ class Link:
         address = self.address
         if not (isinstance(address, CommandAddress) and self.is_relayed):
             cause = f"{cause} ({last_output})" if last_output else cause
-            return Fault(Phase.CONNECTION, f"{cause}; {_CHECK}")
+            return Fault(ReachPhase.CONNECTION, f"{cause}; {_CHECK}")
         program = next((word for word in address.words if word != "env" and "=" not in word), "")
         last_output = last_output or f"`{os.path.basename(program)}` gives no reason"
-        return Fault(Phase.CONNECTION, f"{cause} ({last_output}); it is tried again")
+        return Fault(ReachPhase.CONNECTION, f"{cause} ({last_output}); it is tried again")
 
     async def ask(self, what: str, **fields: object) -> Message:
         """Send a request to our helper program on the machine (the agent), and return its answer.
@@ -326,7 +326,9 @@ class Link:
             except Fault as raised:
                 fault = raised
             except Exception as error:  # noqa: BLE001 - the next try must still come
-                fault = Fault(Phase.CONNECTION, f"it broke ({str(error) or repr(error)}); {_CHECK}")
+                fault = Fault(
+                    ReachPhase.CONNECTION, f"it broke ({str(error) or repr(error)}); {_CHECK}"
+                )
             logger.debug("{}: {}", self.name, fault)
             if self.down_since > began + self.silence:
                 pause = first_pause
@@ -334,7 +336,7 @@ class Link:
             if await self._pause(pause):
                 pause = first_pause
             # Back off far only if no node needs the link.  A name failure may be just a broken VPN.
-            if fault.lasts and not self.listeners and fault.phase is not Phase.NAME:
+            if fault.lasts and not self.listeners and fault.phase is not ReachPhase.NAME:
                 pause = min(max(pause * 2, 2.0), self.lasting_pause_max)
             else:
                 pause = min(pause * 2, pause_max)
@@ -406,8 +408,8 @@ class Link:
         # A program that reaches a machine also fails while that boots.
         lasts = not self.machine and not isinstance(self.address, CommandAddress)
         fault = no_python(last_output if has_ended else None, self.settings.python, lasts=lasts)
-        self.lacks_python = has_ended and not self.machine and fault.phase is Phase.PYTHON
-        if not self.is_relayed or (has_ended and fault.phase is Phase.PYTHON):
+        self.lacks_python = has_ended and not self.machine and fault.phase is ReachPhase.PYTHON
+        if not self.is_relayed or (has_ended and fault.phase is ReachPhase.PYTHON):
             return fault
         cause = "it cannot be made" if has_ended else f"no answer for {PYTHON_S:g} s"
         if isinstance(self.address, CommandAddress) and not has_ended:

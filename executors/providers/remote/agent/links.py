@@ -8,14 +8,14 @@ from concurrent.futures import CancelledError, ThreadPoolExecutor
 from typing import Any, TypeVar
 
 from cluster_reconciler.executors.machines import Address
-from cluster_reconciler.executors.outages import Login
+from cluster_reconciler.executors.outages import HostLogin
 from cluster_reconciler.executors.provider import NoNotices, Notices, ProviderError
 from cluster_reconciler.executors.providers.common.abandoned import Abandoned
-from cluster_reconciler.executors.providers.remote.agent.link import Link, Settings
-from cluster_reconciler.executors.providers.remote.agent.upload import SharedCode
+from cluster_reconciler.executors.providers.remote.agent.link import Link, LinkSettings
+from cluster_reconciler.executors.providers.remote.agent.upload import SharedCodeUploads
 from cluster_reconciler.executors.providers.remote.clock import monotonic, new_event_loop
 from cluster_reconciler.executors.providers.remote.pacing import CLOSED
-from cluster_reconciler.executors.providers.remote.transport.channel import Phase
+from cluster_reconciler.executors.providers.remote.transport.channel import ReachPhase
 from cluster_reconciler.messages import AttemptIdentity, Disposition
 
 T = TypeVar("T")
@@ -34,7 +34,7 @@ class Links:
     on the event loop thread.
     """
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: LinkSettings) -> None:
         self.notices: Notices = NoNotices()
         self.unread: UnreadSink | None = None
         """A callback that saves log lines which would otherwise be lost.  It is used when a node of
@@ -48,13 +48,13 @@ class Links:
         """Whether to show a warning for each broken connection.  False if the provider shows one
         combined warning itself.
         """
-        self.shared_code: SharedCode | None = None
+        self.shared_code: SharedCodeUploads | None = None
         """The code cache on the machines' shared disk, or None if they share no disk."""
         self.settings = settings
         self._links: dict[Address, Link] = {}
         self._users: Counter[Address] = Counter()
-        self._warned: dict[Link, Phase] = {}
-        self._awaited: dict[Link, Phase] = {}
+        self._warned: dict[Link, ReachPhase] = {}
+        self._awaited: dict[Link, ReachPhase] = {}
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread = threading.Thread(target=self._live, name="links", daemon=True)
@@ -95,14 +95,14 @@ class Links:
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._thread.join(CLOSE_S)
 
-    def login_of(self, host: str) -> Login:
+    def login_of(self, host: str) -> HostLogin:
         """Return the details for connecting to `host`: its Python command, SSH config and state
         directory.
         """
         settings = self.settings
-        return Login(host, settings.python, settings.ssh_config, settings.state_dir)
+        return HostLogin(host, settings.python, settings.ssh_config, settings.state_dir)
 
-    def tries(self, login: Login) -> bool:
+    def tries(self, login: HostLogin) -> bool:
         """Return whether the provider already has a connection equivalent to `login`, even one that
         is currently down.  The host, SSH config and state directory must all be the same.
         """
@@ -123,7 +123,7 @@ class Links:
         self._users[address] += 1
         return self._links[address]
 
-    def change_settings(self, settings: Settings) -> None:
+    def change_settings(self, settings: LinkSettings) -> None:
         """Apply new settings, such as timeouts, to all current and future connections to
         machines.
         """

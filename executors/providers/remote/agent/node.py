@@ -38,8 +38,8 @@ from cluster_reconciler.executors.providers.common.base_folder import Base
 from cluster_reconciler.executors.providers.common.node_spec import is_job
 from cluster_reconciler.executors.providers.common.ownership import OWNER
 from cluster_reconciler.executors.providers.common.reporter import (
-    End,
     KeeperReports,
+    UnaskedEnd,
     build_wait,
     end_in,
     life_end,
@@ -230,7 +230,9 @@ class Session(KeeperReports):
         has_exited = takes_over and end is not None and end.exit_code is not None
         if not is_ours and not has_exited:
             return True
-        end = end or End(self.refusal or keeper_gone(has_booted=start.get("boot", boot) != boot))
+        end = end or UnaskedEnd(
+            self.refusal or keeper_gone(has_booted=start.get("boot", boot) != boot)
+        )
         self.fail(end.reason, end.exit_code)
         return False
 
@@ -251,7 +253,7 @@ def unbegun_end(session: Session | None, life: int, fault: str) -> LifeEnd:
     return replace(end, is_last=bool(fault))
 
 
-class Node:
+class RemoteNode:
     """Starts, monitors and stops one node's commands on a remote machine.
 
     Use it only on the connections' event loop thread.  Methods raise ProviderError.

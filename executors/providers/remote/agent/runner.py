@@ -1,6 +1,7 @@
 """Runs commands on machines that can be logged in to, and fetches their outputs.
 
-It does not know where machines come from.  A `Source` gives it a node for each one with an address.
+It does not know where machines come from.  A `MachineSource` gives it a node for each one with an
+address.
 """
 
 import asyncio
@@ -41,12 +42,12 @@ from cluster_reconciler.executors.providers.remote.agent.download import (
 from cluster_reconciler.executors.providers.remote.agent.link import (
     AgentFailed,
     Link,
-    Settings,
+    LinkSettings,
     Unreachable,
     happens,
 )
 from cluster_reconciler.executors.providers.remote.agent.links import Links
-from cluster_reconciler.executors.providers.remote.agent.node import Node, Session
+from cluster_reconciler.executors.providers.remote.agent.node import RemoteNode, Session
 from cluster_reconciler.executors.providers.remote.agent.outage_timeout import RECONNECT_S
 from cluster_reconciler.executors.providers.remote.agent.task_machines import TaskMachines
 from cluster_reconciler.executors.providers.remote.agent.withheld_keys import WithheldKeys
@@ -88,7 +89,7 @@ class Runner:
     def __init__(
         self,
         kind: str,
-        settings: Settings,
+        settings: LinkSettings,
         *,
         copy: Path | str | None,
         run_name: str,
@@ -104,7 +105,7 @@ class Runner:
         self.run_name = run_name
         self.ownership = Ownership(kind, owner)
         self.links = Links(settings)
-        self.nodes: dict[AttemptIdentity, Node] = {}
+        self.nodes: dict[AttemptIdentity, RemoteNode] = {}
         self.task_machines = TaskMachines(self.kind, self.ownership)
         self.fetches = Fetches()
         self.lost_files = LostFiles()
@@ -160,10 +161,11 @@ class Runner:
         spec: LogicalNodeSpec | None,
         address: Address,
         earlier_orphan_after: float | None,
-        configure: Callable[[Node], None],
-    ) -> Node:
-        """Start connecting to the machine at `address`, and return a new `Node` that controls it.
-        The node is passed to `configure` on the event loop thread, and then added to `self.nodes`.
+        configure: Callable[[RemoteNode], None],
+    ) -> RemoteNode:
+        """Start connecting to the machine at `address`, and return a new `RemoteNode` that controls
+        it.  The node is passed to `configure` on the event loop thread, and then added to
+        `self.nodes`.
 
         If an earlier reconciler created the machine, `earlier_orphan_after` says for how many
         seconds it allowed the node to run without contact.  Otherwise pass None.
@@ -171,7 +173,7 @@ class Runner:
         links = self.links
         is_inherited = earlier_orphan_after is not None
 
-        async def make() -> Node:
+        async def make() -> RemoteNode:
             link = links.take(address)
             name = self.ownership.name(identity)
             node = self.new_node(identity, spec, link, name, is_inherited=is_inherited)
@@ -194,16 +196,16 @@ class Runner:
         name: str,
         *,
         is_inherited: bool = False,
-    ) -> Node:
+    ) -> RemoteNode:
         """Create the object that controls a remote node, without registering it in `self.nodes`.
         Call this on the event loop thread.
         """
         tags = self.tags(identity, spec)
-        return Node(
+        return RemoteNode(
             self.links, link, identity, name, tags, self._withheld, is_inherited=is_inherited
         )
 
-    def endpoint(self, node: Node, hardware: str | None) -> EndpointLookup | None:
+    def endpoint(self, node: RemoteNode, hardware: str | None) -> EndpointLookup | None:
         """Return the node's endpoint, or None if its machine does not answer."""
         link = node.link
         self.links.run(happens(link.tried, RECONNECT_S))
@@ -212,7 +214,7 @@ class Runner:
         node.waits(None)
         return EndpointLookup(HostEndpoint(link.peer_host, link.name, (), link.ports, hardware))
 
-    def rescues(self, node: Node) -> bool:
+    def rescues(self, node: RemoteNode) -> bool:
         """Save the files of a job that declares no `outputs`, before its node is removed.
 
         The first call starts the download.  Keep calling while the result is True, and then call
@@ -236,7 +238,7 @@ class Runner:
         """
         self._rescues_end = min(self._rescues_end, monotonic() + seconds)
 
-    def remove(self, node: Node) -> None:
+    def remove(self, node: RemoteNode) -> None:
         """Stop the node's processes and remove its directory.  Raises ProviderError."""
         lost = self.links.run(node.remove())
         rescued = self._rescued.get(node.identity, ())
@@ -273,7 +275,7 @@ class Runner:
             return False
         return True
 
-    def take_back(self, machine: AttemptIdentity, node: Node | None) -> None:
+    def take_back(self, machine: AttemptIdentity, node: RemoteNode | None) -> None:
         """Make a reusable machine ready for its next task, by stopping the current task and
         deleting that task's directory.
 
@@ -288,8 +290,8 @@ class Runner:
         self.lost_files.warn(task, [path for path in lost if path not in rescued])
 
     def disconnect(self, identity: AttemptIdentity) -> None:
-        """Disconnect from a node and discard its `Node` object, without stopping its command.  Call
-        this when its machine is about to end or has changed address.
+        """Disconnect from a node and discard its `RemoteNode` object, without stopping its command.
+        Call this when its machine is about to end or has changed address.
         """
         self._rescues.pop(identity, None)
         self.links.notices.warn(f"addresses of {identity.node}", None)
@@ -319,7 +321,7 @@ class Runner:
 
     def start(
         self,
-        node: Node | None,
+        node: RemoteNode | None,
         spec: LogicalNodeSpec | None,
         session: BootstrapSessionSpec,
         context: BootstrapContext,
@@ -382,7 +384,7 @@ class Runner:
         node = self.nodes.get(identity)
         return node.session if node else None
 
-    def stop(self, node: Node | None, life: int) -> LifeEnd | None:
+    def stop(self, node: RemoteNode | None, life: int) -> LifeEnd | None:
         """Stop the command, and return how it ended, or None if that is unknown.
 
         Raises ProviderError if the machine is unreachable and the command may still be running.
@@ -398,7 +400,7 @@ class Runner:
     def fetch(
         self,
         identity: AttemptIdentity,
-        find_node: Callable[[], Node | None],
+        find_node: Callable[[], RemoteNode | None],
         paths: Sequence[str],
         folder: str,
     ) -> FetchAnswer:
@@ -424,7 +426,7 @@ class Runner:
                 return self._rescue(node, rescue)
         return answer
 
-    def _rescue(self, node: Node, rescue: Rescue) -> FetchAnswer:
+    def _rescue(self, node: RemoteNode, rescue: Rescue) -> FetchAnswer:
         rescue.until = min(rescue.until, self._rescues_end)
         answer = rescue.poll(self.fetches, node)
         if isinstance(answer, Fetched):
@@ -446,7 +448,7 @@ class RemoteUsage:
         it is answered.
         """
 
-    async def measure(self, nodes: Iterable[Node]) -> Readings:
+    async def measure(self, nodes: Iterable[RemoteNode]) -> Readings:
         """Return the resource usage of each node whose machine answers in time."""
         by_link: dict[Link, dict[str, AttemptIdentity]] = {}
         for node in nodes:
@@ -483,9 +485,9 @@ def checked_settings(
     lost_after: timedelta | float,
     unattended: timedelta | float,
     finishes_jobs: bool = False,
-) -> Settings:
-    """Validate a provider's arguments and return them as `Settings`.  Raises ValueError."""
-    return Settings(
+) -> LinkSettings:
+    """Validate a provider's arguments and return them as `LinkSettings`.  Raises ValueError."""
+    return LinkSettings(
         python=python,
         ssh_config=full_path(ssh_config) if ssh_config else None,
         state_dir=os.fspath(state_dir) if state_dir else None,
@@ -500,7 +502,7 @@ def full_path(path: Path | str) -> str:
     return os.path.abspath(os.path.expanduser(path))
 
 
-def _keeps_files(node: Node) -> bool:
+def _keeps_files(node: RemoteNode) -> bool:
     return bool(node.link.settings.shares_hosts or node.link.settings.shares_disk)
 
 

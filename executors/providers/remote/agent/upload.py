@@ -80,7 +80,7 @@ class Uploader:
         name: str,
         tags: Mapping[str, str],
         show: Callable[[Wait, bool], None],
-        shared: "SharedCode | None" = None,
+        shared: "SharedCodeUploads | None" = None,
     ) -> None:
         """Create an uploader.  `show` is called with the status to display, and with whether the
         upload has advanced since the last call.
@@ -123,7 +123,7 @@ class Uploader:
         shared = self._shared if cargo.kind == CODE else None
         node = {**self._node, "shared_code": self._run if shared else ""}
         upload = _Upload(self._link, cargo, node)
-        line = _LINES.setdefault(self._link, _Line())
+        line = _LINES.setdefault(self._link, _UploadLine())
         before = shared.line if shared else line
 
         async def send() -> None:
@@ -148,7 +148,7 @@ class Uploader:
             sending.cancel()
 
 
-class _Line:
+class _UploadLine:
     def __init__(self) -> None:
         self.turn = asyncio.Lock()
         self.first: _Upload | None = None
@@ -164,7 +164,7 @@ class _Line:
             self.first = None
 
 
-class SharedCode:
+class SharedCodeUploads:
     """Uploads each version of a run's code to a shared disk only once.
 
     Use this class only on the connections' event loop thread.  Its remote counterpart is
@@ -175,7 +175,7 @@ class SharedCode:
         """Prepare to upload code to the shared disk.  `ask` sends a request to the cluster's login
         host, which can write to that disk.
         """
-        self.line = _Line()
+        self.line = _UploadLine()
         self._ask = ask
         self._sent: dict[str, set[str]] = {}
         """The code versions already on the shared disk, by run."""
@@ -210,7 +210,7 @@ class SharedCode:
                 await self._ask("drop_code", run=run)
 
 
-_LINES: WeakKeyDictionary[Link, _Line] = WeakKeyDictionary()
+_LINES: WeakKeyDictionary[Link, _UploadLine] = WeakKeyDictionary()
 
 
 class _Upload:
@@ -218,7 +218,7 @@ class _Upload:
         self._link, self._cargo, self._tree = link, cargo, cargo.tree
         self._request: dict[str, object] = {**node, "kind": cargo.kind, "version": cargo.version}
         self._request["may_defer"] = cargo.may_defer
-        self._progress = stream.Progress()
+        self._progress = stream.TransferProgress()
         self._news = 0
         self.has_begun = False
         self._lacking = float("inf")
@@ -263,14 +263,17 @@ class _Upload:
             answer = await self._link.ask("upload", **self._request, stream=data)
             if "wanted" not in answer:
                 return True
-            reader = stream.Reader([base64.b64decode(answer["wanted"])])
+            reader = stream.SectionReader([base64.b64decode(answer["wanted"])])
             # Send whole files: a partial file may be gone by the next request, leaving a hole.
             wanted = dict.fromkeys(stream.wanted_in(reader.section(), entries), 0)
         return False
 
     def _inline(self, wanted: dict[int, int]) -> str:
         data = b""
-        for blocks in self._listing(), stream.content(self._tree, wanted, stream.Progress(), _read):
+        for blocks in (
+            self._listing(),
+            stream.content(self._tree, wanted, stream.TransferProgress(), _read),
+        ):
             for block in blocks:
                 data += block
                 if len(data) > INLINE_BYTES_MAX:
@@ -302,7 +305,7 @@ class _Upload:
 
     def _send_once(self, cancelled: threading.Event) -> None:
         with open_bulk(self._link, {"t": "receive", **self._request}, cancelled) as bulk:
-            reader = stream.Reader(bulk.pieces())
+            reader = stream.SectionReader(bulk.pieces())
             entries = self._tree.entries
             for block in self._listing():
                 bulk.write(block)

@@ -25,7 +25,7 @@ from cluster_reconciler.executors.provider import (
 )
 from cluster_reconciler.executors.providers.common.keeper_program import agent_program
 from cluster_reconciler.executors.providers.remote.agent.links import Links
-from cluster_reconciler.executors.providers.remote.agent.node import Node
+from cluster_reconciler.executors.providers.remote.agent.node import RemoteNode
 from cluster_reconciler.executors.providers.remote.batch.pending_exits import HeldEnd, PendingExit
 from cluster_reconciler.executors.providers.remote.clock import monotonic, wait_for_event, wait_with
 from cluster_reconciler.executors.providers.remote.machines.listing import Listed, QueueListing
@@ -100,7 +100,7 @@ class QueueRecord(LeaseRecord):
     """
     sought_since: float | None = None
     """When the stop that is under way first needed a listing out of turn, or None."""
-    cut_off: Node | None = None
+    cut_off: RemoteNode | None = None
     """The node on this machine that could not be stopped because the scheduler's server was down,
     or None.
     """
@@ -504,7 +504,7 @@ class QueuePoller:
             what = "the cause of its command's end"
             record.waits(scheduler_wait(what, WaitKind.SCHEDULER, unreachable=True))
 
-    def _is_silent(self, record: QueueRecord, node: Node) -> bool:
+    def _is_silent(self, record: QueueRecord, node: RemoteNode) -> bool:
         is_running = record.listed is not None and record.listed.alive and not record.listed.waiting
         since = node.link.down_since
         calls = self.listing.calls(record.identity.run_id)
@@ -554,7 +554,7 @@ def _stage(machine: Machine) -> tuple[bool, ...]:
     return machine.alive, machine.is_queued, machine.is_placed
 
 
-async def _show_excuse(node: Node) -> None:
+async def _show_excuse(node: RemoteNode) -> None:
     session = node.session
     if session and not (session.end or session.asked_to_end or node.link.up.is_set()):
         await node.show_silence()

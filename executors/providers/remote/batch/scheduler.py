@@ -19,7 +19,7 @@ from cluster_reconciler.executors.provider import (
     Wait,
     scheduler_wait,
 )
-from cluster_reconciler.executors.providers.remote.agent.node import Node
+from cluster_reconciler.executors.providers.remote.agent.node import RemoteNode
 from cluster_reconciler.executors.providers.remote.agent.runner import Lookup, Runner
 from cluster_reconciler.executors.providers.remote.batch.queue_poller import (
     NEXT_LISTING,
@@ -64,7 +64,9 @@ extra polls.
 
 
 class Scheduler:
-    """Gets machines from a batch scheduler such as Slurm or Kubernetes.  Implements `Source`."""
+    """Gets machines from a batch scheduler such as Slurm or Kubernetes.  Implements
+    `MachineSource`.
+    """
 
     def __init__(self, machines: CheckedMachines, runner: Runner) -> None:
         self._machines, self._runner = machines, runner
@@ -399,9 +401,9 @@ class Scheduler:
             return replace(end, cause=EndCause.LOST, reason=reason, exit_code=None, is_last=True)
         return end
 
-    def _cut_off_by_server(self, record: QueueRecord) -> Node | None:
-        """Return the job's `Node` if an outage of the scheduler has made the job unreachable, and
-        otherwise None.
+    def _cut_off_by_server(self, record: QueueRecord) -> RemoteNode | None:
+        """Return the job's `RemoteNode` if an outage of the scheduler has made the job unreachable,
+        and otherwise None.
 
         A job counts as cut off until it reconnects, even after the outage.  The caller should wait
         for it: it may have succeeded, and no replacement can be submitted during an outage.

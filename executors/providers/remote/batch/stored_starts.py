@@ -32,7 +32,11 @@ from cluster_reconciler.executors.providers.common.keeper_program import (
 )
 from cluster_reconciler.executors.providers.digest import life_digest
 from cluster_reconciler.executors.providers.remote.agent.link import Message, Unreachable
-from cluster_reconciler.executors.providers.remote.agent.node import Node, Session, unbegun_end
+from cluster_reconciler.executors.providers.remote.agent.node import (
+    RemoteNode,
+    Session,
+    unbegun_end,
+)
 from cluster_reconciler.executors.providers.remote.batch.queue_poller import (
     NEXT_LISTING,
     UNLISTED,
@@ -314,7 +318,7 @@ class StoredStarts:
         if str(count) == life.variables.get("WORLD_SIZE"):
             in_background("gang", partial(self._send_all_at_start, node, life.number))
 
-    def _send_all_at_start(self, node: Node, life: int) -> None:
+    def _send_all_at_start(self, node: RemoteNode, life: int) -> None:
         with suppress(ProviderError):  # The next listing tries again.
             self._links.run(node.link.ask("all_at_start", name=node.name, life=life))
 
@@ -349,7 +353,7 @@ class StoredStarts:
                 self._leases.start(awaiting.asked, awaiting.context)
                 del self._awaiting[record.identity]
 
-    def configure(self, record: QueueRecord, machine: str, node: Node) -> None:
+    def configure(self, record: QueueRecord, machine: str, node: RemoteNode) -> None:
         """Register a callback for when `node` connects to a batch job that can start without us.
 
         Such a job reads its command from the shared disk.  The callback discards that stored

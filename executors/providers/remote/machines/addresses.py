@@ -15,7 +15,7 @@ from cluster_reconciler.executors.providers.common.ownership import Ownership
 from cluster_reconciler.executors.providers.remote.agent.link import Link
 from cluster_reconciler.executors.providers.remote.clock import monotonic, wait_for_future
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import CheckedMachines
-from cluster_reconciler.executors.providers.remote.pacing import Allowance, in_background
+from cluster_reconciler.executors.providers.remote.pacing import CallAllowance, in_background
 from cluster_reconciler.executors.providers.remote.transport.ssh import Dialer
 from cluster_reconciler.messages import AttemptIdentity
 
@@ -55,7 +55,7 @@ class Addresses:
         self._machines = machines
         self._lock = threading.Lock()
         self._queries: dict[str, _Query] = {}
-        self._allowance = Allowance(GAP_S, AT_ONCE)
+        self._allowance = CallAllowance(GAP_S, AT_ONCE)
         self._news = 0
         """How many requests in a row have returned a new machine address.  From two on, the rate
         limit is lifted, since the other machines probably have addresses too.

@@ -16,7 +16,7 @@ from cluster_reconciler.executors.providers.remote.clock import monotonic, wait_
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import CheckedMachines
 from cluster_reconciler.executors.providers.remote.machines.expiry import listed_end
 from cluster_reconciler.executors.providers.remote.machines.leases import Leases
-from cluster_reconciler.executors.providers.remote.machines.listing import Listed, Listing
+from cluster_reconciler.executors.providers.remote.machines.listing import Listed, MachineLister
 from cluster_reconciler.executors.providers.remote.machines.records import (
     KEPT_ITS_DISK,
     LeaseRecord,
@@ -90,12 +90,12 @@ class CloudRecord(LeaseRecord):
 
 
 class Cloud:
-    """Rents machines from a cloud, and watches for their loss.  Implements `Source`."""
+    """Rents machines from a cloud, and watches for their loss.  Implements `MachineSource`."""
 
     def __init__(self, machines: CheckedMachines, runner: Runner) -> None:
         self._machines, self._runner = machines, runner
         self.records = LeaseRecords(CloudRecord, machines, runner)
-        self._listing = Listing(machines, runner.ownership, self._take)
+        self._listing = MachineLister(machines, runner.ownership, self._take)
         self.leases = leases = Leases(self.records, self._listing)
         leases.excuse = self._excuse
         leases.believes, runner.links.broke = self._believes, self._wake

@@ -23,7 +23,7 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.first_process import end_in
 from cluster_reconciler.executors.providers.remote.agent.link import Message
 from cluster_reconciler.executors.providers.remote.clock import monotonic
-from cluster_reconciler.executors.providers.remote.machines.listing import Listed, Listing
+from cluster_reconciler.executors.providers.remote.machines.listing import Listed, MachineLister
 from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecord, LeaseRecords
 from cluster_reconciler.executors.providers.remote.machines.shared_disk import POLL_S, SharedDisk
 from cluster_reconciler.executors.providers.remote.machines.verdicts import Verdicts, judged
@@ -42,7 +42,7 @@ class Expiry:
     """
 
     def __init__(
-        self, records: LeaseRecords[Any], listing: Listing, disk: SharedDisk | None
+        self, records: LeaseRecords[Any], listing: MachineLister, disk: SharedDisk | None
     ) -> None:
         self._records, self._disk, self._links = records, disk, records.runner.links
         self.wall_times = WallTimes(records, listing)

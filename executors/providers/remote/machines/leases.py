@@ -24,7 +24,7 @@ from cluster_reconciler.executors.providers.remote.agent.link import (
     Unreachable,
     happens,
 )
-from cluster_reconciler.executors.providers.remote.agent.node import Node, Session
+from cluster_reconciler.executors.providers.remote.agent.node import RemoteNode, Session
 from cluster_reconciler.executors.providers.remote.agent.outage_timeout import RECONNECT_S
 from cluster_reconciler.executors.providers.remote.clock import wait_for_event
 from cluster_reconciler.executors.providers.remote.machines.addresses import (
@@ -33,9 +33,9 @@ from cluster_reconciler.executors.providers.remote.machines.addresses import (
     NoAddressYet,
 )
 from cluster_reconciler.executors.providers.remote.machines.expiry import Expiry, lost_outputs
-from cluster_reconciler.executors.providers.remote.machines.listing import Listed, Listing
+from cluster_reconciler.executors.providers.remote.machines.listing import Listed, MachineLister
 from cluster_reconciler.executors.providers.remote.machines.logins import Boots, Resumptions
-from cluster_reconciler.executors.providers.remote.machines.orders import Orders
+from cluster_reconciler.executors.providers.remote.machines.orders import MachineOrders
 from cluster_reconciler.executors.providers.remote.machines.records import (
     KEPT_ITS_DISK,
     LeaseRecord,
@@ -43,7 +43,7 @@ from cluster_reconciler.executors.providers.remote.machines.records import (
     R,
 )
 from cluster_reconciler.executors.providers.remote.machines.shared_disk import SharedDisk
-from cluster_reconciler.executors.providers.remote.machines.timers import Timers
+from cluster_reconciler.executors.providers.remote.machines.timers import SelfDestructTimers
 from cluster_reconciler.executors.providers.remote.pacing import in_background
 from cluster_reconciler.messages import (
     AttemptIdentity,
@@ -72,11 +72,11 @@ LOGIN_PAUSE_MAX_S = 10.0
 class Leases(Generic[R]):
     """Creates, connects to and destroys machines, for both clouds and schedulers.
 
-    Any thread may call it, but calls for the same machine must not overlap.  The protocol `Source`
-    in `remote/provider.py` states what each method must guarantee.
+    Any thread may call it, but calls for the same machine must not overlap.  The protocol
+    `MachineSource` in `remote/provider.py` states what each method must guarantee.
     """
 
-    def __init__(self, records: LeaseRecords[R], listing: Listing) -> None:
+    def __init__(self, records: LeaseRecords[R], listing: MachineLister) -> None:
         machines, runner = records.machines, records.runner
         self.records, self.listing = records, listing
         self.believes: Callable[[R, Listed], bool] = lambda _record, _listed: True
@@ -87,13 +87,15 @@ class Leases(Generic[R]):
         """A hook that returns a reason to keep waiting for a machine that does not answer."""
         self.is_being_ended: Callable[[R], bool] = lambda _record: False
         """A callback that returns whether the scheduler has begun to shut down the machine."""
-        self.configure: Callable[[R, str, Node], None] = lambda _record, _machine, _node: None
-        """A callback for additional setup of each new `Node`.  It runs on the event loop thread."""
+        self.configure: Callable[[R, str, RemoteNode], None] = lambda _record, _machine, _node: None
+        """A callback for additional setup of each new `RemoteNode`.  It runs on the event loop
+        thread.
+        """
         self._machines, self._runner, self._links = machines, runner, runner.links
         # A plug-in without traits may have been written for five tags, and a limit on their length.
         self.name_tag = name_tag(runner.run_name) if machines.has_traits else {}
-        self.timers = Timers(runner.links, machines.traits)
-        self.orders = Orders(records, self.timers)
+        self.timers = SelfDestructTimers(runner.links, machines.traits)
+        self.orders = MachineOrders(records, self.timers)
         self.boots = Boots(machines)
         address = machines.traits.shared_disk
         self.disk = None if address is None else SharedDisk(address, records, listing)
@@ -283,7 +285,7 @@ class Leases(Generic[R]):
         self.records.report_rate(record)
         return answer
 
-    def _node(self, record: R, machine: str, *, is_urgent: bool = True) -> Node | None:
+    def _node(self, record: R, machine: str, *, is_urgent: bool = True) -> RemoteNode | None:
         """Return the object through which we control the node on this machine, starting to connect
         if necessary.  Return None if the machine has no address.
 
@@ -318,7 +320,7 @@ class Leases(Generic[R]):
                     self.timers.keep(node, record, record.spec)
             return record.node
 
-    def _configure(self, record: R, machine: str, node: Node) -> None:
+    def _configure(self, record: R, machine: str, node: RemoteNode) -> None:
         if record.is_new:
             node.timeout.is_new = True
             node.link.lasting_pause_max = LOGIN_PAUSE_MAX_S
@@ -357,7 +359,7 @@ class Leases(Generic[R]):
             raise ProviderError(f"its machine does not answer, and {cause}")
         return False
 
-    def _node_unless_gone(self, record: R, machine: str) -> Node | None:
+    def _node_unless_gone(self, record: R, machine: str) -> RemoteNode | None:
         """Return the object that controls the node on this machine, or None if the machine is gone.
 
         Raises ProviderError if the machine has no address but may still be running.

@@ -19,7 +19,11 @@ from cluster_reconciler.executors.providers.remote.clock import (
 )
 from cluster_reconciler.executors.providers.remote.machines.addresses import NoAddressYet
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import CheckedMachines
-from cluster_reconciler.executors.providers.remote.pacing import CLOSED, Allowance, in_background
+from cluster_reconciler.executors.providers.remote.pacing import (
+    CLOSED,
+    CallAllowance,
+    in_background,
+)
 from cluster_reconciler.messages import AttemptIdentity, RunId
 
 AGE_S = 2.0
@@ -38,7 +42,7 @@ of using the cached one.
 """
 SLOW_S = 10.0
 """If a scheduler's machines may be listed less often than once in this many seconds, callers avoid
-waiting for a new list.  See `Listing.is_slow`.
+waiting for a new list.  See `MachineLister.is_slow`.
 """
 AGAIN_S = 5.0
 """The least seconds from a request for the machine list that failed to one that is out of turn."""
@@ -75,7 +79,7 @@ class Listed(Struct, frozen=True):
         return max(entries, key=lambda entry: (entry.id == machine, entry.alive), default=None)
 
 
-class Calls(Struct):
+class ListingCalls(Struct):
     """The timing, latest result and latest error of the requests that list one run's machines."""
 
     next: Future[Listed] | None = None
@@ -110,7 +114,7 @@ class Calls(Struct):
         return self.is_running and monotonic() > self.began + self.timeout
 
 
-class Listing:
+class MachineLister:
     """Lists a run's machines, and shares each call and its result among callers.  Thread-safe."""
 
     is_slow = False
@@ -129,15 +133,15 @@ class Listing:
         self._machines, self._ownership, self._on_listing = machines, ownership, on_listing
         self._lock = threading.RLock()
         self._callback_lock = threading.Lock()
-        self._runs: dict[RunId, Calls] = {}
-        self._allowance = Allowance(GAP_S, AT_ONCE)
+        self._runs: dict[RunId, ListingCalls] = {}
+        self._allowance = CallAllowance(GAP_S, AT_ONCE)
         self._pacer = machines.pacers["list"]
 
-    def calls(self, run_id: RunId) -> Calls:
+    def calls(self, run_id: RunId) -> ListingCalls:
         """Return the state of the requests that list this run's machines.  Other classes must not
         modify it.
         """
-        return self._runs.get(run_id) or self._runs.setdefault(run_id, Calls())
+        return self._runs.get(run_id) or self._runs.setdefault(run_id, ListingCalls())
 
     def list_directly(self, run_id: RunId) -> Listed:
         """Request the run's machine list from the provider in the calling thread, bypassing the
@@ -237,7 +241,7 @@ class Listing:
             if not calls.is_running:
                 calls.last = None
 
-    def _list(self, run_id: RunId, calls: Calls) -> Listed:
+    def _list(self, run_id: RunId, calls: ListingCalls) -> Listed:
         if calls.last is not None:
             wait_for_future(calls.last, calls.began + calls.timeout - monotonic())
         with self._lock:
@@ -268,7 +272,7 @@ class Listing:
         return listed
 
 
-class QueueListing(Listing):
+class QueueListing(MachineLister):
     """Lists a scheduler's machines.  Callers get a cached list instead of a long wait for the rate
     limit.
     """

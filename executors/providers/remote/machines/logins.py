@@ -18,9 +18,9 @@ from cluster_reconciler.executors.providers.remote.agent.links import Links
 from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import CheckedMachines
 from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecord
-from cluster_reconciler.executors.providers.remote.machines.timers import Timers
+from cluster_reconciler.executors.providers.remote.machines.timers import SelfDestructTimers
 from cluster_reconciler.executors.providers.remote.pacing import in_background
-from cluster_reconciler.executors.providers.remote.transport.channel import Fault, Phase
+from cluster_reconciler.executors.providers.remote.transport.channel import Fault, ReachPhase
 from cluster_reconciler.messages import AttemptIdentity, Disposition, EndpointLookup, WaitKind
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.money import dollars
@@ -54,7 +54,7 @@ machine could be powered off as unresponsive just because the user's laptop was 
 """
 
 
-class _Log(Struct):
+class _LoginLog(Struct):
     due_at: float
     answer: Future[str] | None = None
     shown: str = ""
@@ -65,7 +65,7 @@ class Boots:
 
     def __init__(self, machines: CheckedMachines) -> None:
         self._machines = machines
-        self._logs: dict[AttemptIdentity, _Log] = {}
+        self._logs: dict[AttemptIdentity, _LoginLog] = {}
         self.refused_since: dict[AttemptIdentity, float] = {}
         self.raised: dict[AttemptIdentity, str] = {}
         """The boot problem that was last reported for each attempt, so that the user sees it only
@@ -99,7 +99,7 @@ class Boots:
         """
         if not (self._machines.can.boot_log and record.is_unused and entry) or entry.is_queued:
             return ""
-        log = self._logs.setdefault(record.identity, _Log(monotonic() + LOG_S))
+        log = self._logs.setdefault(record.identity, _LoginLog(monotonic() + LOG_S))
         if log.answer is None and monotonic() >= log.due_at:
             log.answer = in_background("boot log", partial(self._machines.boot_log, entry.id))
         if log.answer is None or not log.answer.done():
@@ -140,7 +140,9 @@ class Boots:
             since = format_duration(timedelta(seconds=REFUSED_S))
             reason = f"machine {record.machine} has been unusable for {since}: {link.trouble()}"
             raise ProviderError(reason, Disposition.ATTEMPT_ENDING)
-        elif fault.lasts and not (record.is_new and fault.phase in {Phase.LOGIN, Phase.PYTHON}):
+        elif fault.lasts and not (
+            record.is_new and fault.phase in {ReachPhase.LOGIN, ReachPhase.PYTHON}
+        ):
             raise ProviderError(reason)
         what = f"a login to {split_cause(link.trouble()).cause}"
         return Wait(what, unreachable=not record.is_new)
@@ -181,7 +183,7 @@ def _is_refusal(fault: Fault) -> bool:
 
     A program such as `kubectl exec` fails alike in both cases, so its error message is checked too.
     """
-    return fault.lasts or fault.phase is Phase.PYTHON or bool(_DENIED.search(fault.text))
+    return fault.lasts or fault.phase is ReachPhase.PYTHON or bool(_DENIED.search(fault.text))
 
 
 class _Resumption(Struct):
@@ -216,7 +218,7 @@ class Resumptions:
     Any thread may call the methods, but calls for the same machine must not overlap.
     """
 
-    def __init__(self, machines: CheckedMachines, links: Links, timers: Timers) -> None:
+    def __init__(self, machines: CheckedMachines, links: Links, timers: SelfDestructTimers) -> None:
         self._machines, self._links, self._timers = machines, links, timers
         self._stopped: set[AttemptIdentity] = set()
         self._resumptions: dict[AttemptIdentity, _Resumption] = {}

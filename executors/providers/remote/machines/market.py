@@ -37,7 +37,7 @@ GONE_S = 120.0
 """The seconds for which an offer that could not be rented is skipped."""
 
 
-class _Search(Struct):
+class _OfferSearch(Struct):
     count: int
     """The number of offers to request, if the service supports a limit."""
     answer: Future[Sequence[Offer]] | None = None
@@ -63,11 +63,11 @@ class _Demand(Struct):
     repeated.
     """
     asked_at: float
-    search: _Search | None = None
+    search: _OfferSearch | None = None
     is_refused: bool = False
     """Whether renting fails for a reason that newer offers cannot fix, such as a lack of credit."""
 
-    def is_final(self, search: _Search) -> bool:
+    def is_final(self, search: _OfferSearch) -> bool:
         """Return whether to accept the result of this search for offers for now, because it is too
         soon to search again.
         """
@@ -155,17 +155,17 @@ class Market:
         self,
         demand: _Demand,
         shape: DesiredNodeShape,
-        instead_of: _Search | None = None,
+        instead_of: _OfferSearch | None = None,
         count: int = FEW_OFFERS,
-    ) -> _Search:
+    ) -> _OfferSearch:
         with self._lock:
             search = demand.search
             if search is None or search is instead_of:
-                demand.search = search = _Search(count)
+                demand.search = search = _OfferSearch(count)
                 search.answer = in_background("offers", partial(self._ask, shape, search))
             return search
 
-    def _ask(self, shape: DesiredNodeShape, search: _Search) -> Sequence[Offer]:
+    def _ask(self, shape: DesiredNodeShape, search: _OfferSearch) -> Sequence[Offer]:
         try:
             return self._machines.offers(shape, search.count)
         finally:

@@ -20,12 +20,15 @@ from cluster_reconciler.executors.providers.remote.machines.market import (
     max_price_of,
 )
 from cluster_reconciler.executors.providers.remote.machines.records import (
-    Bill,
     LeaseRecord,
     LeaseRecords,
+    MachinePrice,
     R,
 )
-from cluster_reconciler.executors.providers.remote.machines.timers import Timers, job_time
+from cluster_reconciler.executors.providers.remote.machines.timers import (
+    SelfDestructTimers,
+    job_time,
+)
 from cluster_reconciler.executors.providers.remote.machines.unfit_hosts import UnfitHosts
 from cluster_reconciler.executors.providers.remote.pacing import CLOSED, NoTurn, Pacer
 from cluster_reconciler.executors.renting import Offer, ShapeToRent, without_limit
@@ -116,7 +119,7 @@ class Throttle:
         return self._due[identity] - now, ahead
 
 
-class _Line(Struct):
+class _RefusedLine(Struct):
     """The back-off state of a group of nodes whose request for a machine the scheduler has
     refused.
     """
@@ -148,7 +151,7 @@ class Refusals:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._lines: dict[tuple[RunId, str], _Line] = {}
+        self._lines: dict[tuple[RunId, str], _RefusedLine] = {}
 
     def ask(self, identity: AttemptIdentity) -> tuple[timedelta, Wait] | None:
         """Return None if the node may request a machine now.  Otherwise return the delay before it
@@ -192,7 +195,7 @@ class Refusals:
         show while the node waits.
         """
         with self._lock:
-            line = self._lines.setdefault(_key(identity), _Line())
+            line = self._lines.setdefault(_key(identity), _RefusedLine())
             now = monotonic()
             if now >= line.free_at:  # Of concurrent refusals, only the first extends the pause.
                 line.pause = min(max(2 * line.pause, PAUSE_S), PAUSE_MAX_S)
@@ -229,7 +232,7 @@ def _key(identity: AttemptIdentity) -> tuple[RunId, str]:
     return identity.run_id, group_of(identity.node)
 
 
-class Orders:
+class MachineOrders:
     """Gets machines for nodes: it picks a rental offer, then asks the provider to create the
     machine.
 
@@ -237,7 +240,7 @@ class Orders:
     raise ProviderError on failure.
     """
 
-    def __init__(self, records: LeaseRecords[R], timers: Timers) -> None:
+    def __init__(self, records: LeaseRecords[R], timers: SelfDestructTimers) -> None:
         machines, links, self._held = records.machines, records.runner.links, records.held
         self.shape_to_rent: ShapeToRent = lambda shape, _: shape
         self.avoided: Avoided = lambda _node: frozenset()
@@ -368,7 +371,7 @@ class Orders:
                 record.keeps_disk = keeps = self._timers.keeps_disk(spec) and not offer.is_spot
                 script = self._timers.script_for(spec, keeps_disk=keeps)
                 order = Order(name, tags, shape, offer, script, keeps)
-            record.bill, record.settled_at = Bill(offer, datetime.now(UTC)), math.inf
+            record.bill, record.settled_at = MachinePrice(offer, datetime.now(UTC)), math.inf
             record.is_new = record.is_unconfirmed = has_begun = True
             unfit = self.unfit.of_run(identity.run_id)
             arguments = name, tags, shape, self.avoided(identity.node) | unfit, starter

@@ -12,7 +12,7 @@ from msgspec import Struct, field
 from cluster_reconciler.executors.machines import Machine
 from cluster_reconciler.executors.provider import Wait
 from cluster_reconciler.executors.providers.common.ownership import STARTER
-from cluster_reconciler.executors.providers.remote.agent.node import Node
+from cluster_reconciler.executors.providers.remote.agent.node import RemoteNode
 from cluster_reconciler.executors.providers.remote.agent.runner import Runner
 from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import CheckedMachines
@@ -31,7 +31,7 @@ from cluster_reconciler.messages.money import IS_FREE, KEEPS_DISK, PRICE, RENTED
 KEPT_ITS_DISK = "has stopped and kept its disk, as after a job that ends without a reconciler"
 
 
-class Bill(Struct):
+class MachinePrice(Struct):
     """Tracks one machine's price, based on its rental offer and on what the provider lists for
     it.
     """
@@ -100,7 +100,7 @@ class LeaseRecord(Struct):
     """The machine's id, which is also the lease id.  None until the attempt has a machine."""
     lock: "threading.RLock" = field(default_factory=threading.RLock)
     """The lock that is held while the machine's node is created or removed."""
-    bill: Bill = field(default_factory=Bill)
+    bill: MachinePrice = field(default_factory=MachinePrice)
 
     is_new: bool = False
     """Whether this provider object created the machine, instead of taking it over from an earlier
@@ -150,7 +150,7 @@ class LeaseRecord(Struct):
     """Whether the node has been removed, so that only the machine is left to destroy."""
 
     @property
-    def node(self) -> Node | None:
+    def node(self) -> RemoteNode | None:
         """Return the object that controls the node remotely, or None if its machine has no address
         to connect to.
         """

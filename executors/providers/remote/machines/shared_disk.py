@@ -32,12 +32,12 @@ from cluster_reconciler.executors.providers.remote.agent.link import (
     happens,
 )
 from cluster_reconciler.executors.providers.remote.agent.links import Links
-from cluster_reconciler.executors.providers.remote.agent.node import Node, directory_of
-from cluster_reconciler.executors.providers.remote.agent.upload import SharedCode
+from cluster_reconciler.executors.providers.remote.agent.node import RemoteNode, directory_of
+from cluster_reconciler.executors.providers.remote.agent.upload import SharedCodeUploads
 from cluster_reconciler.executors.providers.remote.clock import monotonic
-from cluster_reconciler.executors.providers.remote.machines.listing import Listing
+from cluster_reconciler.executors.providers.remote.machines.listing import MachineLister
 from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecord, LeaseRecords
-from cluster_reconciler.executors.providers.remote.transport.channel import Fault, Phase
+from cluster_reconciler.executors.providers.remote.transport.channel import Fault, ReachPhase
 from cluster_reconciler.messages import (
     AttemptIdentity,
     FetchAnswer,
@@ -110,7 +110,7 @@ class DiskLink:
                     self._root = link.machine["root"]
             except Unreachable as error:
                 if not error.error.needs_user:
-                    raise Fault(Phase.CONNECTION, str(error)) from error
+                    raise Fault(ReachPhase.CONNECTION, str(error)) from error
         return self._root
 
     async def ask(self, what: str, **fields: object) -> Message:
@@ -152,7 +152,7 @@ class _Remains(Struct):
 
     heard: dict[str, int] = {}
     """How far the node's stdout and stderr logs on the shared disk have been read, as line numbers,
-    so that no line is shown twice.  `Node.heard` is used instead if the `Node` exists.
+    so that no line is shown twice.  `RemoteNode.heard` is used instead if the `RemoteNode` exists.
     """
     has_lines: bool = False
     reads_disk: bool = False
@@ -170,16 +170,18 @@ class SharedDisk:
     async methods must run on the event loop that handles all connections (see `Links`).
     """
 
-    def __init__(self, address: Address, records: LeaseRecords[Any], listing: Listing) -> None:
+    def __init__(
+        self, address: Address, records: LeaseRecords[Any], listing: MachineLister
+    ) -> None:
         self._records, self._listing, self._runner = records, listing, records.runner
         self._links, self._nodes = records.runner.links, records.runner.nodes
         self._host = DiskLink(self._links, address)
-        self._code = self._links.shared_code = SharedCode(self._host.ask)
+        self._code = self._links.shared_code = SharedCodeUploads(self._host.ask)
         self._remains: dict[AttemptIdentity, _Remains] = defaultdict(_Remains)
         self._surveyed: set[RunId] = set()
         self.is_unshared = False
         """Whether a machine has turned out not to see the login host's folders."""
-        self._marking: dict[Node, asyncio.Task[None]] = {}
+        self._marking: dict[RemoteNode, asyncio.Task[None]] = {}
 
     def _name(self, identity: AttemptIdentity, machine: str) -> str:
         """Return the name of the node's directory.  It includes the machine's id, because a later
@@ -214,8 +216,8 @@ class SharedDisk:
         return f"{self._links.run(self._host.link()).machine['root']}/{self._name(identity, '')}"
 
     @asynccontextmanager
-    async def on_login_host(self, record: LeaseRecord, machine: str) -> AsyncIterator[Node]:
-        """Yield a `Node` that accesses the machine's files through the login host."""
+    async def on_login_host(self, record: LeaseRecord, machine: str) -> AsyncIterator[RemoteNode]:
+        """Yield a `RemoteNode` that accesses the machine's files through the login host."""
         self._remains.pop(record.identity, None)
         async with self._host.used() as link:
             name = self._name(record.identity, machine)
@@ -223,7 +225,7 @@ class SharedDisk:
 
     # -- while the machine runs -------------------------------------------------------------------
 
-    def configure(self, record: LeaseRecord, machine: str, node: Node) -> None:
+    def configure(self, record: LeaseRecord, machine: str, node: RemoteNode) -> None:
         """Set up a new node to use its directory on the shared disk.  Runs on the event loop
         thread.
         """
@@ -233,7 +235,7 @@ class SharedDisk:
             node.link.known.add(node.name)
             node.on_attach.append(partial(self._allow_idle_release, record, node))
 
-    def _allow_idle_release(self, record: LeaseRecord, node: Node) -> None:
+    def _allow_idle_release(self, record: LeaseRecord, node: RemoteNode) -> None:
         if node not in self._marking:
             self._marking[node] = asyncio.create_task(self._mark_shared(node))
         if (session := node.session) is None:
@@ -249,7 +251,7 @@ class SharedDisk:
         seconds = 0.0 if node.timeout.finishes(record.lifecycle) else GIVE_BACK_S
         session.spec["give_back"] = {"seconds": seconds, "gang": others}
 
-    async def _mark_shared(self, node: Node) -> None:
+    async def _mark_shared(self, node: RemoteNode) -> None:
         """Confirm that the node's directory is really on a shared disk, by having the cluster's
         login host put a marker in it.  Retry for a while if that host cannot see the directory yet.
 

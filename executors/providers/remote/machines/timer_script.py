@@ -2,8 +2,8 @@
 
 The script is a self-destruct timer, controlled by the files that `node/keeper/timer.py` describes.
 It copies the deadline to `DEADLINE` in the same format: the date, the remaining seconds, and the
-spare time.  After a reboot the date applies.  If the clock is behind, the machine gets at most the
-seconds that remained.  If the clock is ahead, it gets the spare time to allow a login, but only
+margin.  After a reboot the date applies.  If the clock is behind, the machine gets at most the
+seconds that remained.  If the clock is ahead, it gets the margin to allow a login, but only
 once for each renewal.  A machine that its timer has stopped always gets time for a login at its
 next start.
 """
@@ -28,7 +28,7 @@ AGAIN_S, TRY_S = 5, 90
 each try (TRY_S).
 """
 
-# u is the uptime and t the date; e, k and s are END, LIMIT and SPARE; l is what is left.
+# u is the uptime and t the date; e, k and s are END, LIMIT and MARGIN; l is what is left.
 # T is made at the boot, before a user could put a link there.  A try never depends on it.
 # `command eval` keeps the shell alive through an error, as when a job has used up all processes.
 _TIMER = f"""trap "" HUP

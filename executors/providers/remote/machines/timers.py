@@ -21,9 +21,13 @@ from cluster_reconciler.executors.machines import Traits
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.node_spec import VERIFY_TIMEOUT
 from cluster_reconciler.executors.providers.common.options import RemoteOptions
-from cluster_reconciler.executors.providers.remote.agent.link import Settings, Unreachable, happens
+from cluster_reconciler.executors.providers.remote.agent.link import (
+    LinkSettings,
+    Unreachable,
+    happens,
+)
 from cluster_reconciler.executors.providers.remote.agent.links import Links
-from cluster_reconciler.executors.providers.remote.agent.node import Node
+from cluster_reconciler.executors.providers.remote.agent.node import RemoteNode
 from cluster_reconciler.executors.providers.remote.agent.outage_timeout import rounded
 from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecord
@@ -38,9 +42,9 @@ FOREGROUND_S = 15 * 60.0
 outage or a sleeping laptop must not lose the outputs.
 """
 GRACE_MIN_S = 4 * TICK_S
-LOGIN_S, SPARE_S = 5 * 60.0, 2 * 60.0
+LOGIN_S, REBOOT_S = 5 * 60.0, 2 * 60.0
 """The most seconds by which a machine postpones its self-destruction after booting, so that the
-reconciler can log in.  `LOGIN_S` is for the first boot, and `SPARE_S` for a reboot.
+reconciler can log in.  `LOGIN_S` is for the first boot, and `REBOOT_S` for a reboot.
 """
 WIND_DOWN_S = 60.0
 """The seconds that the reconciler gets to fetch outputs if the budget runs out unexpectedly."""
@@ -82,19 +86,19 @@ class _Timer(Struct):
     warning: str | None = None
 
 
-class Timers:
+class SelfDestructTimers:
     """Renews the self-destruct timers of one provider's machines.  Call it from executor
     threads."""
 
     def __init__(self, links: Links, traits: Traits) -> None:
         self.spending: Spending = NoSpending()
         self._links, self._traits = links, traits
-        self._timers: dict[Node, _Timer] = {}
+        self._timers: dict[RemoteNode, _Timer] = {}
         self._ticking: asyncio.Task[None] | None = None
         self._spent_at = math.inf
 
     @property
-    def _settings(self) -> Settings:
+    def _settings(self) -> LinkSettings:
         return self._links.settings
 
     def finishes(self, spec: LogicalNodeSpec | None) -> bool:
@@ -137,14 +141,14 @@ class Timers:
             login=math.ceil(self._login()),
         )
 
-    def keep(self, node: Node, record: LeaseRecord, spec: LogicalNodeSpec | None) -> None:
+    def keep(self, node: RemoteNode, record: LeaseRecord, spec: LogicalNodeSpec | None) -> None:
         """Keep renewing the self-destruct timer of this node's machine for as long as the node is
         tracked.  Call this again when the spec changes.
         """
         if self._traits.self_destruct:
             self._links.run(self._keep(node, record, spec))
 
-    def release(self, node: Node, ended: Callable[[], None]) -> None:
+    def release(self, node: RemoteNode, ended: Callable[[], None]) -> None:
         """Set the self-destruct timer of a removed node's machine to expire soon.
 
         `ended` is called on the event loop thread once the timer has expired.
@@ -217,7 +221,9 @@ class Timers:
 
     # -- on the links' thread ---------------------------------------------------------------------
 
-    async def _keep(self, node: Node, record: LeaseRecord, spec: LogicalNodeSpec | None) -> None:
+    async def _keep(
+        self, node: RemoteNode, record: LeaseRecord, spec: LogicalNodeSpec | None
+    ) -> None:
         timer = self._timers.setdefault(node, _Timer(record))
         timer.grace = self._grace(spec)
         node.timeout.has_timer(timer.grace, job_time(spec))
@@ -225,7 +231,7 @@ class Timers:
         self._ticking = self._ticking or asyncio.create_task(self._tick())
         timer.renewal = timer.renewal or asyncio.create_task(self._renew_when_up(node, timer))
 
-    async def _release(self, node: Node, ended: Callable[[], None]) -> None:
+    async def _release(self, node: RemoteNode, ended: Callable[[], None]) -> None:
         if (timer := self._timers.pop(node, None)) is None:
             return
         self._warn(node, timer, None)
@@ -250,7 +256,7 @@ class Timers:
             await asyncio.sleep(TICK_S)
         self._ticking = None
 
-    async def _measure(self, node: Node, timer: _Timer) -> None:
+    async def _measure(self, node: RemoteNode, timer: _Timer) -> None:
         """Periodically estimate how long downloading the node's outputs would take, so that enough
         of the budget is reserved for that.
         """
@@ -296,7 +302,7 @@ class Timers:
             # fetch the outputs.
             self._spent_at = max(now + left, min(self._spent_at, now + WIND_DOWN_S))
 
-    async def _renew_when_up(self, node: Node, timer: _Timer) -> None:
+    async def _renew_when_up(self, node: RemoteNode, timer: _Timer) -> None:
         """Renew the machine's self-destruct timer as soon as we are connected to the machine.
 
         Only a renewed timer waits for a running job to finish.  Renewing early protects the job in
@@ -307,7 +313,7 @@ class Timers:
             await happens(node.link.up, TICK_S)
             await self._renew(node, timer)
 
-    async def _renew(self, node: Node, timer: _Timer) -> None:
+    async def _renew(self, node: RemoteNode, timer: _Timer) -> None:
         link = node.link
         now = monotonic()
         record = timer.record
@@ -315,11 +321,11 @@ class Timers:
         is_exempt = record.keeps_disk and record.was_resumed
         left = math.inf if is_exempt else max(0.0, self._spent_at - now)
         limit = None if left == math.inf else left
-        spare = min(SPARE_S, timer.grace / 4)
+        margin = min(REBOOT_S, timer.grace / 4)
         # Read this before the request: an answer from before a sleep does not cover the sleep.
         is_unconfirmed = record.keeps_disk and self.spending.doubts(record.identity)
         try:
-            answer = await link.ask("renew", seconds=timer.grace, limit=limit, spare=spare)
+            answer = await link.ask("renew", seconds=timer.grace, limit=limit, spare=margin)
         except Unreachable:
             if timer.ends_at is None:  # It boots, or the warning about its link says enough.
                 return
@@ -349,7 +355,7 @@ class Timers:
             self._warn(node, timer, fault)
 
     def _warn_unless_it_works(
-        self, node: Node, timer: _Timer, off: int | None, failure: str | None
+        self, node: RemoteNode, timer: _Timer, off: int | None, failure: str | None
     ) -> None:
         """Warn the user if the machine's self-destruct timer cannot do its job.  There are two
         cases:
@@ -389,7 +395,7 @@ class Timers:
         if cost is not None:
             self.spending.corrects(record.identity, replace(cost, has_told=is_unconfirmed))
 
-    def _warn(self, node: Node, timer: _Timer, text: str | None) -> None:
+    def _warn(self, node: RemoteNode, timer: _Timer, text: str | None) -> None:
         if text != timer.warning:
             timer.warning = text
             warning = text and f"{node.identity.node}: {text}"

@@ -21,7 +21,7 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.first_process import end_in
 from cluster_reconciler.executors.providers.common.reporter import life_end
 from cluster_reconciler.executors.providers.remote.clock import wait_for_future
-from cluster_reconciler.executors.providers.remote.machines.listing import Listing
+from cluster_reconciler.executors.providers.remote.machines.listing import MachineLister
 from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecord, LeaseRecords
 from cluster_reconciler.executors.providers.remote.machines.shared_disk import SharedDisk
 from cluster_reconciler.executors.providers.remote.pacing import in_background
@@ -60,7 +60,7 @@ class Verdicts:
     """Asks a scheduler what became of jobs that no reconciler has watched.  Thread-safe."""
 
     def __init__(
-        self, records: LeaseRecords[Any], listing: Listing, disk: SharedDisk | None
+        self, records: LeaseRecords[Any], listing: MachineLister, disk: SharedDisk | None
     ) -> None:
         self._records, self._listing, self._disk = records, listing, disk
         self.accounted: Callable[[Collection[str]], Mapping[str, Machine]] = lambda _ids: {}

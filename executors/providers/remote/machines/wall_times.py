@@ -9,9 +9,9 @@ from typing import Any
 from msgspec import Struct
 
 from cluster_reconciler.executors.node.keeper.wall_time import last_stop
-from cluster_reconciler.executors.providers.remote.agent.node import Node
+from cluster_reconciler.executors.providers.remote.agent.node import RemoteNode
 from cluster_reconciler.executors.providers.remote.clock import monotonic
-from cluster_reconciler.executors.providers.remote.machines.listing import Listed, Listing
+from cluster_reconciler.executors.providers.remote.machines.listing import Listed, MachineLister
 from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecords
 from cluster_reconciler.messages import AttemptIdentity, Lifecycle, RunId
 from cluster_reconciler.messages.addresses import group_of
@@ -60,7 +60,7 @@ class Allocation(Struct, frozen=True):
         return min(self.began, self.ends) + last_stop(self.length, self.stop_time)
 
 
-def spread(allocations: Mapping[Node, Allocation], count: int) -> dict[Node, float]:
+def spread(allocations: Mapping[RemoteNode, Allocation], count: int) -> dict[RemoteNode, float]:
     """Return when to stop each node of a service whose machines have a time limit.
 
     The times are as late as possible, but staggered so that the nodes are not all down at once.
@@ -82,7 +82,7 @@ class WallTimes:
     All methods except `left` run on the event loop thread of `Links`.
     """
 
-    def __init__(self, records: LeaseRecords[Any], listing: Listing) -> None:
+    def __init__(self, records: LeaseRecords[Any], listing: MachineLister) -> None:
         self._records, self._nodes, self._listing = records, records.runner.nodes, listing
         self._ends: dict[AttemptIdentity, float] = {}
         """The monotonic time at which each live machine reaches its time limit.  Infinite if it has
@@ -122,7 +122,7 @@ class WallTimes:
         """Schedule each node's command to stop before its machine's time limit.  Call this when a
         time limit changes or a command starts.
         """
-        groups: dict[_Peers, dict[Node, Allocation]] = defaultdict(dict)
+        groups: dict[_Peers, dict[RemoteNode, Allocation]] = defaultdict(dict)
         for identity, node in dict(self._nodes).items():
             session = node.session
             ends = self._ends.get(identity)

@@ -33,7 +33,7 @@ PYTHON_S = 30.0
 _SHORTAGES = errno.EMFILE, errno.ENFILE, errno.EAGAIN
 
 
-class Phase(StrEnum):
+class ReachPhase(StrEnum):
     """The steps of reaching a machine, in order."""
 
     NAME = "name"
@@ -47,7 +47,7 @@ class Fault(PicklableError):
     """Raised when a machine cannot be reached.  The text gives the cause, and then what to do."""
 
     def __init__(
-        self, phase: Phase, text: str, *, lasts: bool = False, of_jump_host: bool = False
+        self, phase: ReachPhase, text: str, *, lasts: bool = False, of_jump_host: bool = False
     ) -> None:
         """Create a connection error.  `lasts` means that retrying will not help until someone fixes
         the cause.  `of_jump_host` means that `text` already names the jump host that failed.
@@ -90,11 +90,11 @@ def not_started(program: str, number: int, host: str = "") -> Fault:
     where = f" on {host}" if host else ""
     cause = f"`{program}` cannot be started{where}: {os.strerror(number)}"
     if number in _SHORTAGES:
-        return Fault(Phase.CONNECTION, f"{cause}; raise `ulimit -n` and `ulimit -u`")
+        return Fault(ReachPhase.CONNECTION, f"{cause}; raise `ulimit -n` and `ulimit -u`")
     advice = "install it, or give its path"
     if host:
         advice = "add its folder to the PATH that `ssh HOST COMMAND` has, as in ~/.bashrc"
-    return Fault(Phase.CONNECTION, f"{cause}; {advice}", lasts=True)
+    return Fault(ReachPhase.CONNECTION, f"{cause}; {advice}", lasts=True)
 
 
 def no_python(last_output: str | None, python: str, *, lasts: bool) -> Fault:
@@ -106,17 +106,19 @@ def no_python(last_output: str | None, python: str, *, lasts: bool) -> Fault:
     """
     if last_output is None:
         text = f"no answer within {PYTHON_S:g} s; see whether a login script waits for input"
-        return Fault(Phase.PYTHON, text)
+        return Fault(ReachPhase.PYTHON, text)
     if re.search(f"needs Python|{re.escape(os.path.basename(python))}", last_output):
         advice = "install Python 3.8 or later there, or set `python` to its path"
-        return Fault(Phase.PYTHON, f"{last_output}; {advice}", lasts=lasts)
+        return Fault(ReachPhase.PYTHON, f"{last_output}; {advice}", lasts=lasts)
     advice = "check that the machine runs, and that this user can run commands there"
     if last_output.startswith("SyntaxError"):
         advice = "see whether a login script reads input"
-    return Fault(Phase.LOGIN, f"{last_output or 'it ended without a word'}; {advice}", lasts=lasts)
+    return Fault(
+        ReachPhase.LOGIN, f"{last_output or 'it ended without a word'}; {advice}", lasts=lasts
+    )
 
 
-class Tail:
+class OutputTail:
     """An output stream that keeps only its latest bytes, so that the writing program never
     blocks."""
 
@@ -145,7 +147,7 @@ class Program(asyncio.SubprocessProtocol):
 
     def __init__(self) -> None:
         self.stdout = asyncio.StreamReader()
-        self.stderr = Tail()
+        self.stderr = OutputTail()
         self.has_printed = self.has_exited = self._is_ending = False
         self._blocks = 0
         self._changed = asyncio.Event()

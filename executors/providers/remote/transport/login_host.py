@@ -38,7 +38,7 @@ from cluster_reconciler.executors.providers.remote.transport.channel import (
     PYTHON_S,
     Channel,
     Fault,
-    Phase,
+    ReachPhase,
     last_line,
     no_python,
     not_started,
@@ -258,7 +258,7 @@ class RelayConnection:
             text = f"the connection to {self._host} {how}; check that host and your network"
             self.is_open = False
             for program in self._programs.values():
-                program.fail(Fault(Phase.CONNECTION, text))
+                program.fail(Fault(ReachPhase.CONNECTION, text))
             for task in tasks:
                 task.cancel()
 
@@ -430,7 +430,7 @@ class LoginHost:
         """Log in, serve the connection until it ends, and pause before another login is allowed."""
         line = python_line(self._login.python)
         began = monotonic()
-        fault = Fault(Phase.CONNECTION, "the connection was closed; check it and your network")
+        fault = Fault(ReachPhase.CONNECTION, "the connection was closed; check it and your network")
         try:
             async with self._dialer.run(line, is_bulk=is_bulk) as channel:
                 connection = await self._start_relay(channel)
@@ -440,13 +440,13 @@ class LoginHost:
         except Fault as raised:
             fault = raised
         except Exception as error:  # noqa: BLE001 - each way to a host has its own errors
-            fault = Fault(Phase.CONNECTION, f"it broke ({error!r}); check it and your network")
+            fault = Fault(ReachPhase.CONNECTION, f"it broke ({error!r}); check it and your network")
         self._fail(fault, is_bulk=is_bulk)
         if monotonic() > began + LASTING_PAUSE_MAX_S:
             self._pause = FIRST_PAUSE_S
         pause = max(self._pause, 2.0 * fault.lasts)
         # A name failure may be just a broken VPN.
-        can_wait = fault.lasts and fault.phase is not Phase.NAME
+        can_wait = fault.lasts and fault.phase is not ReachPhase.NAME
         self._pause = min(2 * pause, LASTING_PAUSE_MAX_S if can_wait else PAUSE_MAX_S)
         await self._dialer.pause(pause)
         del self._connections[is_bulk]
@@ -474,7 +474,7 @@ class LoginHost:
         raise no_python(last_line(errors) or last_line(printed), self._login.python, lasts=True)
 
     def _closed(self) -> Fault:
-        return Fault(Phase.CONNECTION, f"the connection to {self.name} was closed")
+        return Fault(ReachPhase.CONNECTION, f"the connection to {self.name} was closed")
 
     def _live(self) -> None:
         with asyncio.Runner(loop_factory=lambda: self._loop) as runner:  # It ends all tasks.

@@ -66,7 +66,7 @@ class NotRun(ProviderError):
     """Raised when the program has certainly not been started."""
 
 
-class NoAnswer(ProviderError):
+class NoProgramAnswer(ProviderError):
     """Raised after a timeout or a broken connection.  The program may still have done its work."""
 
 
@@ -104,7 +104,8 @@ class Programs:
         seconds: float = 60.0,
         name: str = "",
     ) -> Finished:
-        """Run a program and return its result, whatever its exit code.  Raises NotRun or NoAnswer.
+        """Run a program and return its result, whatever its exit code.  Raises NotRun or
+        NoProgramAnswer.
 
         `name` names the program in errors, which helps if the first word is only a wrapper.
         """
@@ -173,7 +174,7 @@ async def _finish(program: Running, name: str, data: bytes, seconds: float) -> F
         await asyncio.wait(readers, timeout=ERRORS_S)
     except TimeoutError:
         text = f"`{name}` has not answered within {seconds:g} s"
-        raise NoAnswer(text, Disposition.AMBIGUOUS) from None
+        raise NoProgramAnswer(text, Disposition.AMBIGUOUS) from None
     except Fault as fault:
         raise _no_answer(name, fault) from fault
     finally:
@@ -182,8 +183,8 @@ async def _finish(program: Running, name: str, data: bytes, seconds: float) -> F
     return Finished(code, *(output.decode("utf-8", "replace") for output in outputs))
 
 
-def _no_answer(name: str, fault: Fault) -> NoAnswer:
-    return NoAnswer(f"`{name}` has not answered: {fault.text}", Disposition.AMBIGUOUS)
+def _no_answer(name: str, fault: Fault) -> NoProgramAnswer:
+    return NoProgramAnswer(f"`{name}` has not answered: {fault.text}", Disposition.AMBIGUOUS)
 
 
 class CommandDialer:

@@ -18,7 +18,11 @@ from cluster_reconciler.executors.machines import SshAddress
 from cluster_reconciler.executors.providers import ssh_agents
 from cluster_reconciler.executors.providers.extras import require
 from cluster_reconciler.executors.providers.remote.clock import monotonic
-from cluster_reconciler.executors.providers.remote.transport.channel import Channel, Fault, Phase
+from cluster_reconciler.executors.providers.remote.transport.channel import (
+    Channel,
+    Fault,
+    ReachPhase,
+)
 from cluster_reconciler.executors.providers.remote.transport.ssh_program import by_ssh, plain_line
 from cluster_reconciler.executors.providers.remote.transport.ssh_target import Dialog, Target
 from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
@@ -39,7 +43,7 @@ class Dialer:
         """The host, with what earlier logins have found out about it, such as its host key."""
         self._agent = os.environ.get(ssh_agents.VARIABLE, "")
         """The socket of the ssh-agent that the last login used."""
-        self._seen: set[ssh_agents.Agent] = set()
+        self._seen: set[ssh_agents.SshAgent] = set()
 
     def host_key(self) -> str | None:
         """Return the host key that was given or was trusted on first use, if any."""
@@ -66,7 +70,7 @@ class Dialer:
                     channel = await opened.enter_async_context(_open(target, command))
                 except OSError as error:  # Of this machine, such as a full disk.
                     text = f"no login can be started: {error}; correct that on {THIS_MACHINE}"
-                    raise Fault(Phase.CONNECTION, text) from error
+                    raise Fault(ReachPhase.CONNECTION, text) from error
                 finally:
                     known.host_key, known.dialog = known.host_key or target.host_key, target.dialog
                 self._agent = agent or self._agent
@@ -102,7 +106,7 @@ async def _with_any(agents: list[str], log_in: Callable[[str], Awaitable[Channel
         try:
             return await log_in(agent)
         except Fault as fault:
-            if not (fault.phase is Phase.LOGIN and fault.lasts):
+            if not (fault.phase is ReachPhase.LOGIN and fault.lasts):
                 raise
     return await log_in(agents[-1])
 

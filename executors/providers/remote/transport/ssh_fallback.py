@@ -14,7 +14,11 @@ from pathlib import Path
 from typing import Any
 
 from cluster_reconciler.executors.providers.remote.transport import ssh_keys
-from cluster_reconciler.executors.providers.remote.transport.channel import Channel, Fault, Phase
+from cluster_reconciler.executors.providers.remote.transport.channel import (
+    Channel,
+    Fault,
+    ReachPhase,
+)
 from cluster_reconciler.executors.providers.remote.transport.ssh_target import (
     JUMPS_MAX,
     NEW_KEY,
@@ -46,7 +50,7 @@ async def by_asyncssh(target: Target, command: str) -> AsyncIterator[Channel]:
                 )
         except (OSError, asyncssh.Error) as error:
             cause = f"it starts no command ({str(error) or 'no answer'})"
-            raise Fault(Phase.LOGIN, f"{cause}; see whether this user has a shell") from error
+            raise Fault(ReachPhase.LOGIN, f"{cause}; see whether this user has a shell") from error
 
         async def drain() -> None:
             with suppress(OSError, asyncssh.Error):  # The reader notices the end.
@@ -183,7 +187,11 @@ class _Login(asyncssh.SSHClient):
                 )
         except (OSError, ValueError, asyncssh.Error) as error:
             fault = self._fault(error)
-            if self._read.proxy_command and through is None and fault.phase is Phase.CONNECTION:
+            if (
+                self._read.proxy_command
+                and through is None
+                and fault.phase is ReachPhase.CONNECTION
+            ):
                 cause = f"its ProxyCommand fails ({str(error) or 'no answer'})"
                 advice = "try it by hand, or install OpenSSH's `ssh`, which gives it a shell"
                 fault = Fault(fault.phase, f"{cause}; {advice}")
@@ -226,18 +234,20 @@ class _Login(asyncssh.SSHClient):
         if isinstance(error, asyncssh.HostKeyNotVerifiable):
             return self._key_fault(cause)
         if isinstance(error, asyncssh.KeyExchangeFailed):
-            return Fault(Phase.HOST_KEY, f"{cause}; {_ALGORITHMS}", lasts=True)
+            return Fault(ReachPhase.HOST_KEY, f"{cause}; {_ALGORITHMS}", lasts=True)
         if isinstance(error, asyncssh.PermissionDenied):
             file = target.address.key_file
             if file and not (self._keys or ssh_keys.is_locked(file)):
-                return Fault(Phase.LOGIN, ssh_keys.not_loaded(file, "says asyncssh"), lasts=True)
+                return Fault(
+                    ReachPhase.LOGIN, ssh_keys.not_loaded(file, "says asyncssh"), lasts=True
+                )
             return target.denied(self._read.username)
         if "authentication failures" in cause:
             return target.too_many_keys()
         if self._has_begun_login:
-            return Fault(Phase.LOGIN, f"{cause}; see the log of its sshd")
+            return Fault(ReachPhase.LOGIN, f"{cause}; see the log of its sshd")
         if self._connection and self._connection.get_extra_info("server_version"):
-            return Fault(Phase.CONNECTION, f"the key exchange fails ({cause}); {_ALGORITHMS}")
+            return Fault(ReachPhase.CONNECTION, f"the key exchange fails ({cause}); {_ALGORITHMS}")
         return (target.not_ssh if self._connection else target.not_connected)(where, cause)
 
     def _key_fault(self, cause: str) -> Fault:

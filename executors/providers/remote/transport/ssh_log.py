@@ -10,7 +10,11 @@ from collections.abc import Sequence
 
 from cluster_reconciler.executors.providers import ssh_agents
 from cluster_reconciler.executors.providers.remote.transport import ssh_keys
-from cluster_reconciler.executors.providers.remote.transport.channel import Fault, Phase, Readable
+from cluster_reconciler.executors.providers.remote.transport.channel import (
+    Fault,
+    ReachPhase,
+    Readable,
+)
 from cluster_reconciler.executors.providers.remote.transport.ssh_settings import Hop
 from cluster_reconciler.executors.providers.remote.transport.ssh_target import NEW_KEY, refused_key
 
@@ -136,9 +140,9 @@ def _of_hop(hop: Hop, log: _Log, jumps: Sequence[Hop]) -> Fault:
     if fault:
         return fault
     if log.find(KNOWS_HOST.pattern.decode()):
-        return target.failed(Phase.LOGIN, log.cause)
+        return target.failed(ReachPhase.LOGIN, log.cause)
     if log.find("^debug1: Remote protocol version"):
-        return target.failed(Phase.CONNECTION, f"the key exchange fails ({log.cause})")
+        return target.failed(ReachPhase.CONNECTION, f"the key exchange fails ({log.cause})")
     return _of_connection(hop, log, jumps)
 
 
@@ -148,12 +152,14 @@ def _of_login(hop: Hop, log: _Log) -> Fault | None:
         return target.too_many_keys()
     if log.find(KNOWS_HOST.pattern.decode()) and (message := log.find(_NO_SESSION)):
         cause = f"it accepts the login, but starts no command ({message})"
-        return Fault(Phase.LOGIN, f"{cause}; ask its administrator, who may have set MaxSessions")
+        return Fault(
+            ReachPhase.LOGIN, f"{cause}; ask its administrator, who may have set MaxSessions"
+        )
     if not (methods := log.find(r"Permission denied \((.*)\)\.$")):
         return None
     own_agent = hop.get("identityagent")
     if text := _of_key_file(hop, log):
-        return Fault(Phase.LOGIN, text, lasts=True)
+        return Fault(ReachPhase.LOGIN, text, lasts=True)
     if "publickey" not in methods or log.find("with partial success"):
         asked = "a second factor" if log.find("with partial success") else methods
         advice = "renew your ticket with `kinit`"
@@ -169,7 +175,7 @@ def _of_login(hop: Hop, log: _Log) -> Fault | None:
         text = f"`ssh` and the host allow no common algorithm for a key; {advice}"
     else:
         return target.denied(hop.get("user"))
-    return Fault(Phase.LOGIN, text, lasts=True)
+    return Fault(ReachPhase.LOGIN, text, lasts=True)
 
 
 def _of_key_file(hop: Hop, log: _Log) -> str:
@@ -198,14 +204,14 @@ def _of_host_key(hop: Hop, log: _Log) -> Fault | None:
     known = log.find(r"^Offending (\S+) key in")
     if sent and known and sent != known and not target.is_pinned:
         cause = f"its key is of type {sent}, and known_hosts has one of type {known}"
-        return target.failed(Phase.HOST_KEY, f"{cause}; check HostKeyAlgorithms", lasts=True)
+        return target.failed(ReachPhase.HOST_KEY, f"{cause}; check HostKeyAlgorithms", lasts=True)
     how = log.find("(is known|has changed) .*you have requested strict checking")
     if how or (log.find("^Host key verification failed") and not hop.known_hosts()):
         saves_keys = hop.known_hosts() not in ([], [os.devnull])
         return target.untrusted(fingerprint, is_known=how == "has changed", saves_keys=saves_keys)
     if log.find("^Host key verification failed|^Unable to negotiate|KnownHostsCommand.* fail"):
         cause = log.find("^Warning: (the .* differs from the key for the IP .*)") or log.cause
-        return target.failed(Phase.HOST_KEY, cause, lasts=True)
+        return target.failed(ReachPhase.HOST_KEY, cause, lasts=True)
     return None
 
 
@@ -218,13 +224,13 @@ def _of_connection(hop: Hop, log: _Log, jumps: Sequence[Hop]) -> Fault:
             text = (
                 f"{where}: the jump host forbids it; ask its administrator for AllowTcpForwarding"
             )
-            return Fault(Phase.CONNECTION, text, lasts=True, of_jump_host=True)
+            return Fault(ReachPhase.CONNECTION, text, lasts=True, of_jump_host=True)
         if log.waited and (shared := next((jump for jump in jumps if jump.master), None)):
-            return Fault(Phase.CONNECTION, f"{where}: {log.cause}, or {stale_master(shared)}")
+            return Fault(ReachPhase.CONNECTION, f"{where}: {log.cause}, or {stale_master(shared)}")
         return target.not_connected(where, log.find("open failed: (.*)") or log.cause)
     if hop.get("proxycommand"):
         return target.failed(
-            Phase.CONNECTION, f"its ProxyCommand fails: {log.last_message or log.cause}"
+            ReachPhase.CONNECTION, f"its ProxyCommand fails: {log.last_message or log.cause}"
         )
     if log.find("^debug1: Connection established"):
         return target.not_ssh(where, log.cause)

@@ -18,8 +18,8 @@ from cluster_reconciler.executors.providers.remote.transport.channel import (
     END_S,
     Channel,
     Fault,
-    Phase,
     Program,
+    ReachPhase,
     started,
 )
 from cluster_reconciler.executors.providers.remote.transport.ssh_settings import (
@@ -122,7 +122,7 @@ async def _without_questions(
         try:
             channel = await log_in(True)
         except (_Asks, Fault) as error:
-            if isinstance(error, Fault) and error.phase is not Phase.LOGIN:
+            if isinstance(error, Fault) and error.phase is not ReachPhase.LOGIN:
                 raise
             target.dialog = Dialog.FAILS
         else:
@@ -159,7 +159,7 @@ async def _read(target: Target) -> Hop:
                 printed = os.fsdecode(await ssh.stdout.read())
         except TimeoutError:
             cause = f"its SSH settings are not read within {seconds:g} s"
-            raise target.failed(Phase.NAME, cause) from None
+            raise target.failed(ReachPhase.NAME, cause) from None
         if not printed:
             await ssh.until(lambda: ssh.stderr.has_ended, END_S)
             stderr = os.fsdecode(ssh.stderr.unread).strip()

@@ -11,7 +11,7 @@ from msgspec import Struct
 from cluster_reconciler.executors.machines import SshAddress
 from cluster_reconciler.executors.providers import ssh_agents
 from cluster_reconciler.executors.providers.remote.transport import ssh_keys
-from cluster_reconciler.executors.providers.remote.transport.channel import Fault, Phase
+from cluster_reconciler.executors.providers.remote.transport.channel import Fault, ReachPhase
 from cluster_reconciler.executors.providers.remote.transport.host_names import host_text
 
 LOGIN_S = 15.0
@@ -121,25 +121,25 @@ class Target(Struct):
     def bad_settings(self, cause: object) -> Fault:
         """Build the Fault for SSH settings that are invalid, so that no login was tried."""
         text = f"its SSH settings cannot be used: {cause}; correct them"
-        return Fault(Phase.NAME, text, lasts=True)
+        return Fault(ReachPhase.NAME, text, lasts=True)
 
     def not_found(self, name: str, *, lasts: bool) -> Fault:
         """Build the connection error for a host name that does not resolve.  `lasts` means that
         retrying will not help.
         """
         text = f"{name} is not found; check its spelling, or add it to ~/.ssh/config"
-        return Fault(Phase.NAME, text, lasts=lasts)
+        return Fault(ReachPhase.NAME, text, lasts=lasts)
 
     def not_connected(self, where: str, cause: str) -> Fault:
         """Build the Fault for a host that does not accept the connection."""
-        return Fault(Phase.CONNECTION, f"{where}: {cause}; check that it is on and runs sshd")
+        return Fault(ReachPhase.CONNECTION, f"{where}: {cause}; check that it is on and runs sshd")
 
     def not_ssh(self, where: str, cause: str) -> Fault:
         """Build the Fault for a port that accepts the connection but sends no SSH greeting."""
         text = f"{where} accepts, but does not speak SSH ({cause}); check the port and its sshd"
-        return Fault(Phase.CONNECTION, text)
+        return Fault(ReachPhase.CONNECTION, text)
 
-    def failed(self, phase: Phase, cause: str, *, lasts: bool = False) -> Fault:
+    def failed(self, phase: ReachPhase, cause: str, *, lasts: bool = False) -> Fault:
         """Build a connection error that gives `cause` and suggests an `ssh` command for the user to
         try.
 
@@ -183,17 +183,19 @@ class Target(Struct):
                 f"if {file} was lost or replaced since the machine was rented, put the old one "
                 "back, or give the machine up with `down --abandon-outputs`"
             )
-        return Fault(Phase.LOGIN, f"{cause}; {advice}", lasts=True)
+        return Fault(ReachPhase.LOGIN, f"{cause}; {advice}", lasts=True)
 
     def too_many_keys(self) -> Fault:
         """Build the Fault for a host that hung up because too many keys were tried."""
         text = "too many keys were tried; name the right one as IdentityFile in ~/.ssh/config"
-        return Fault(Phase.LOGIN, text, lasts=True)
+        return Fault(ReachPhase.LOGIN, text, lasts=True)
 
 
 def refused_key(fingerprint: str, text: str) -> Fault:
     """Build the Fault for a refused host key, with the message "its key {fingerprint} {text}"."""
-    return Fault(Phase.HOST_KEY, " ".join(filter(None, ("its key", fingerprint, text))), lasts=True)
+    return Fault(
+        ReachPhase.HOST_KEY, " ".join(filter(None, ("its key", fingerprint, text))), lasts=True
+    )
 
 
 def _jumps_in(text: str) -> Iterator[SshAddress]:

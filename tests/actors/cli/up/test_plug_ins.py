@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler import ClusterEvent, EventKind, ProviderError
 from cluster_reconciler.actors.cli.main import main
-from cluster_reconciler.actors.control.client.repeated_failures import Failures
+from cluster_reconciler.actors.control.client.repeated_failures import RepeatedFailures
 from cluster_reconciler.executors.kinds.plug_in_proxy import PlugInProxy
 from cluster_reconciler.executors.provider import DescribesNodes, LocksRuns
 from cluster_reconciler.messages import Disposition, Step
@@ -174,4 +174,4 @@ def machine(node, attempt):
 def test_up_with_the_once_flag_gives_up_after_five_refused_machine_requests_with_no_progress_in_between(
     events, gives_up
 ):
-    assert any(map(Failures().why_give_up, events)) == gives_up
+    assert any(map(RepeatedFailures().why_give_up, events)) == gives_up

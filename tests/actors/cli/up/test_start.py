@@ -11,7 +11,7 @@ from cluster_reconciler.actors.cli.exit_codes import LEFT_OR_DIED
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.up.command import up
 from cluster_reconciler.actors.embedding.cluster import Cluster
-from cluster_reconciler.actors.runtime.launch import Launch
+from cluster_reconciler.actors.runtime.launch import PreparedStart
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.messages import AttemptIdentity
 from tests.kits.cli.cli_kit import SHAPE, report_of
@@ -74,7 +74,7 @@ def test_a_log_on_a_full_disk_is_reported_once_and_the_run_goes_on(run):
 @pytest.mark.parametrize("refused", ["ThreadPoolExecutor", ""], ids=["of up", "any"])
 def test_up_still_prints_its_report_when_no_more_threads_can_be_started(run, monkeypatch, refused):
     # given a machine that has no more threads from the moment when the cluster runs
-    start_cluster, start_thread = Launch.begin, threading.Thread.start
+    start_cluster, start_thread = PreparedStart.begin, threading.Thread.start
 
     def refuse(thread):
         if thread.name.startswith(refused):
@@ -87,7 +87,7 @@ def test_up_still_prints_its_report_when_no_more_threads_can_be_started(run, mon
         monkeypatch.setattr(threading.Thread, "start", refuse)
         return cluster
 
-    monkeypatch.setattr(Launch, "begin", start)
+    monkeypatch.setattr(PreparedStart, "begin", start)
     provider = MemoryProvider("process")
     code, report, _ = run(provider, "--drain-timeout", "20s" if refused else "100ms")
 

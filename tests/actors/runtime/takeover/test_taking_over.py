@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler import BootSpec, DrainIncomplete
 from cluster_reconciler.actors import StartFailed
-from cluster_reconciler.actors.runtime.takeover import resume
+from cluster_reconciler.actors.runtime.takeover import from_store
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.store.first_state import FoundMachines
 from cluster_reconciler.actors.testing.words import group, shape
@@ -196,7 +196,7 @@ def test_machines_of_an_unconfigured_provider_are_reported_as_leftover_until_the
 def test_a_new_reconciler_keeps_running_nodes_even_if_the_provider_fails_to_list_their_machines(
     run, monkeypatch, fault
 ):
-    monkeypatch.setattr(resume, "SHORT_TIMEOUT", SHORT if fault == "hang" else NEVER)
+    monkeypatch.setattr(from_store, "SHORT_TIMEOUT", SHORT if fault == "hang" else NEVER)
     run.left_with(nodes(1))
     getattr(run.provider.script.list(), fault)()
 

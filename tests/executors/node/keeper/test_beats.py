@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from cluster_reconciler.executors.node import loop as loops
-from cluster_reconciler.executors.node.keeper.connections import Connection
+from cluster_reconciler.executors.node.keeper.connections import LineConnection
 from tests.kits.waiting import DEADLINE_S
 
 
@@ -14,7 +14,7 @@ from tests.kits.waiting import DEADLINE_S
 def beating(loop):
     """The loop, its connection, and the other end."""
     ours, theirs = socket.socketpair()
-    connection = Connection(loop, *[ours.detach()] * 2, Mock())
+    connection = LineConnection(loop, *[ours.detach()] * 2, Mock())
     connection.silence = loops.NEVER
     connection.beat(0.01)
     with theirs:

@@ -10,13 +10,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster_reconciler.executors.node.keeper.logs import LogFile
-from cluster_reconciler.executors.node.keeper.streams import Lines, Mask, Tail, as_terminal_shows
+from cluster_reconciler.executors.node.keeper.streams import (
+    FileTail,
+    LineSplitter,
+    Mask,
+    as_terminal_shows,
+)
 
 SECRETS = ["abab", "ababcd", "dxyz"]
 
 
 def lines_of(*secrets):
-    lines, shown = Lines(Mask(secrets)), []
+    lines, shown = LineSplitter(Mask(secrets)), []
     lines.whole.append(lambda text: shown.extend(text.split("\n")))
     return lines, shown
 
@@ -75,7 +80,7 @@ def test_tail_reads_a_rewritten_log_file_from_the_beginning(tmp_path, again):
     file, (lines, shown) = tmp_path / "app.log", lines_of()
     file.write_text("up 1\n")
     os.utime(file, (0, 0))
-    tail = Tail(SimpleNamespace(ticks=[]), str(file), lines)
+    tail = FileTail(SimpleNamespace(ticks=[]), str(file), lines)
 
     file.write_text(again)
     tail.drain()
@@ -89,7 +94,7 @@ def test_tail_repeats_no_line_when_reading_during_an_append(tmp_path, monkeypatc
     file, (lines, shown), seek = tmp_path / "app.log", lines_of(), os.lseek
     file.write_text("old\n")
     os.utime(file, (0, 0))
-    tail = Tail(SimpleNamespace(ticks=[]), str(file), lines, from_end=True)
+    tail = FileTail(SimpleNamespace(ticks=[]), str(file), lines, from_end=True)
     os.utime(file)
 
     def seek_after_the_append(*arguments):

@@ -18,9 +18,9 @@ def bring(tmp_path, source, node, *, is_shared=True):
     os.mkdir(folder)
     with cache.locked(str(tmp_path / "cache")):
         files = cache.Cache(str(tmp_path / "cache"), tree.entries, (), is_shared=is_shared)
-        receiver = files.receiver(stream.Progress())
-        sent = stream.content(tree, receiver.wanted, stream.Progress())
-        receiver.receive(stream.Reader(sent).section())
+        receiver = files.receiver(stream.TransferProgress())
+        sent = stream.content(tree, receiver.wanted, stream.TransferProgress())
+        receiver.receive(stream.SectionReader(sent).section())
         deliver(files.tree, folder, f"{folder}/work", source, make=files.make)
     assert (tmp_path / node / "work/data").read_bytes() == (tmp_path / source / "data").read_bytes()
     return len(receiver.wanted)

@@ -9,7 +9,7 @@ import pytest
 
 from cluster_reconciler.executors.node.trees import listing, stream
 from cluster_reconciler.executors.node.trees.listing import BadStream, Changed, Entry
-from cluster_reconciler.executors.node.trees.stream import Progress, Reader, Receiver
+from cluster_reconciler.executors.node.trees.stream import Receiver, SectionReader, TransferProgress
 from tests.kits.trees import tree_of
 
 FILE, FOLDER, LINK = stat.S_IFREG | 0o644, stat.S_IFDIR | 0o755, stat.S_IFLNK | 0o777
@@ -25,15 +25,15 @@ def source(tmp_path, **files):
 
 
 def over_the_wire(entries):
-    return listing.unpacked(Reader(stream.section(listing.packed(entries))).section())
+    return listing.unpacked(SectionReader(stream.section(listing.packed(entries))).section())
 
 
 def send(tree, to, cut=None):
     """The receiver, and how many bytes the content took."""
-    receiver = Receiver(str(to), over_the_wire(tree.entries), Progress())
-    wanted = stream.wanted_in(Reader(receiver.request()).section(), tree.entries)
-    sent = b"".join(stream.content(tree, wanted, Progress()))
-    receiver.receive(Reader([sent[:cut]]).section())
+    receiver = Receiver(str(to), over_the_wire(tree.entries), TransferProgress())
+    wanted = stream.wanted_in(SectionReader(receiver.request()).section(), tree.entries)
+    sent = b"".join(stream.content(tree, wanted, TransferProgress()))
+    receiver.receive(SectionReader([sent[:cut]]).section())
     return receiver, len(sent)
 
 
@@ -41,7 +41,7 @@ def test_a_transfer_does_not_go_silent_while_skipping_a_long_run_of_zeros(tmp_pa
     monkeypatch.setattr(listing, "ZEROS_IN_A_ROW_MAX", 4)
     tree = source(tmp_path, zeros=listing.ZEROS * 12)
 
-    *blocks, _, _ = stream.content(tree, {0: 0}, Progress())
+    *blocks, _, _ = stream.content(tree, {0: 0}, TransferProgress())
     send(tree, tmp_path / "to")
 
     assert len(blocks) == 2
@@ -96,7 +96,7 @@ def test_a_file_modified_during_a_folder_transfer_is_reported_and_the_other_file
 def test_a_folder_transfer_fails_before_any_data_is_sent_if_the_files_would_not_fit_on_the_disk(
     tmp_path,
 ):
-    receiver = Receiver(str(tmp_path), [Entry("a", FILE, 2**50, key="k")], Progress())
+    receiver = Receiver(str(tmp_path), [Entry("a", FILE, 2**50, key="k")], TransferProgress())
 
     with pytest.raises(OSError, match="MB are needed") as raised:
         receiver.request()
@@ -131,6 +131,8 @@ def test_tree_receiver_accepts_a_file_system_that_reports_no_free_inode_count(
     cephfs = os.statvfs_result((4096, 4096, 10**9, 10**9, 10**9, 5000, -1, -1, 0, 255))
     monkeypatch.setattr(os, "statvfs", lambda _: cephfs)
 
-    receiver = Receiver(str(tmp_path), [Entry("a", FILE, 1, key="a")], Progress())
+    receiver = Receiver(str(tmp_path), [Entry("a", FILE, 1, key="a")], TransferProgress())
 
-    assert stream.wanted_in(Reader(receiver.request()).section(), [Entry("a", FILE, 1)]) == {0: 0}
+    assert stream.wanted_in(SectionReader(receiver.request()).section(), [Entry("a", FILE, 1)]) == {
+        0: 0
+    }

@@ -24,7 +24,12 @@ from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.node import files
 from cluster_reconciler.executors.node.copies import unpack
 from cluster_reconciler.executors.node.trees.listing import Entry, Tree, packed, unpacked
-from cluster_reconciler.executors.node.trees.stream import Progress, Reader, content, section
+from cluster_reconciler.executors.node.trees.stream import (
+    SectionReader,
+    TransferProgress,
+    content,
+    section,
+)
 from cluster_reconciler.executors.providers.common import outputs, staging
 from cluster_reconciler.executors.providers.common.outputs import Fetches, Transfer
 from cluster_reconciler.executors.providers.process.working_folder import (
@@ -393,7 +398,7 @@ def damaged(data, damage):
 
 
 def receive(data, transfer):
-    reader = Reader([data])
+    reader = SectionReader([data])
     with transfer.listed(unpacked(reader.section()), {}, {}) as receiver:
         if receiver is not None:
             receiver.receive(reader.section())
@@ -430,7 +435,7 @@ def test_receiving_a_randomly_corrupted_folder_transfer_never_crashes_or_writes_
     wanted = {index: 0 for index, one in enumerate(entries) if one.size}
     listing = b"".join(packed(entries)) or b"\0"
     listing = b"".join(section([damaged(listing, damage * is_list_damaged)]))
-    rest = b"".join(content(tree, wanted, Progress(), lambda *_: [(0, b"new")]))
+    rest = b"".join(content(tree, wanted, TransferProgress(), lambda *_: [(0, b"new")]))
 
     assert_stays_inside(partial(receive, listing + damaged(rest, damage * (not is_list_damaged))))
 

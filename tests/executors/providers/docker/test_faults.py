@@ -13,7 +13,7 @@ from loguru import logger
 
 from cluster_reconciler import Cluster, DockerProvider, ProviderError, ReadyCheck, RetryPolicy
 from cluster_reconciler.executors.providers.docker.engine import configuration, pull
-from cluster_reconciler.executors.providers.docker.engine.api import Engine, NoAnswer
+from cluster_reconciler.executors.providers.docker.engine.api import Engine, NoEngineAnswer
 from cluster_reconciler.executors.providers.docker.engine.connection import Location
 from cluster_reconciler.executors.providers.docker.supervisor import watch
 from tests.kits.clocks import SteppedClock
@@ -288,11 +288,11 @@ def test_every_call_to_a_docker_engine_that_is_shutting_down_fails_with_the_same
     with closing(Engine(Location(relay.host), heard.append)) as engine:
         with engine.connection(reuse=True):
             relay.state = "closing"
-            with pytest.raises(NoAnswer):
+            with pytest.raises(NoEngineAnswer):
                 engine.version()
 
         # Its old connection would still be answered.
-        with pytest.raises(NoAnswer):
+        with pytest.raises(NoEngineAnswer):
             engine.version()
         assert heard == [None, heard[1], heard[1]]
 

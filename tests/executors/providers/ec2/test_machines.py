@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler import ProviderError, RunNodeGroupSpec
 from cluster_reconciler.executors.machines import OfferGone, Order, Throttled
-from cluster_reconciler.executors.providers.remote.machines.records import Bill
+from cluster_reconciler.executors.providers.remote.machines.records import MachinePrice
 from cluster_reconciler.messages import Disposition
 from cluster_reconciler.messages.money import PRICE
 from tests.kits.clouds import fake_ec2
@@ -415,7 +415,7 @@ def test_the_price_limit_of_a_spot_instance_defaults_to_the_on_demand_price(clou
     [listed] = new().list(TAGS)
     assert listed.alive and listed.price == pytest.approx(0.08 + EXTRAS, abs=1e-6)
     assert listed.price_limit == offer.price_limit == pytest.approx(0.096 + EXTRAS, abs=1e-6)
-    assert Bill().metadata(listed)[PRICE] == repr(offer.price_limit)  # As after a takeover.
+    assert MachinePrice().metadata(listed)[PRICE] == repr(offer.price_limit)  # As after a takeover.
     assert capped.price_limit == 0.07 and new().offers(shape_of())[0].price_limit is None
 
 

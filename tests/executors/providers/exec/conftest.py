@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from cluster_reconciler import DesiredNodeShape, DockerProvider, ProcessProvider, SshProvider
-from cluster_reconciler.actors.control.client.exec import ExecSessions
+from cluster_reconciler.actors.control.client.exec import ClientSessions
 from cluster_reconciler.actors.control.errors import ControlError, NodeError, RequestRefused
 from cluster_reconciler.executors.conformance import Subject, clean_up
 from cluster_reconciler.executors.conformance.trial import STAY, Trial
@@ -69,10 +69,10 @@ class Node:
             raise ControlError(str(error)) from error
 
     def put(self, local, path, progress=int):
-        return self._copy(ExecSessions(self).upload, local, path, progress)
+        return self._copy(ClientSessions(self).upload, local, path, progress)
 
     def get(self, path, local, progress=int):
-        return self._copy(ExecSessions(self).download, path, local, progress)
+        return self._copy(ClientSessions(self).download, path, local, progress)
 
     def _copy(self, copy, source, target, progress):
         try:

@@ -25,7 +25,7 @@ from cluster_reconciler.executors.node.exec.client import Client, Ended
 from cluster_reconciler.executors.node.frames import Kind
 from cluster_reconciler.executors.providers.process import spawning
 from cluster_reconciler.executors.providers.remote.agent import link
-from cluster_reconciler.executors.providers.remote.transport.channel import Fault, Phase
+from cluster_reconciler.executors.providers.remote.transport.channel import Fault, ReachPhase
 from cluster_reconciler.messages import LifeSpec
 from tests.executors.providers.exec.conftest import Node, trial_of
 from tests.kits.docker.engines import IMAGE
@@ -108,7 +108,7 @@ def test_a_large_cp_reports_a_full_disk_and_leaves_no_partial_file(lab, tmp_path
 @pytest.mark.server
 def test_a_large_cp_uses_the_shared_connection_if_a_second_login_fails(lab, tmp_path, monkeypatch):
     def refuse(_link):
-        raise Fault(Phase.LOGIN, "too many")
+        raise Fault(ReachPhase.LOGIN, "too many")
 
     host = lab.host()
     (tmp_path / "sent").write_bytes(data := os.urandom(500_000))

@@ -7,7 +7,7 @@ import pytest
 from cluster_reconciler import Group, ProcessProvider
 from cluster_reconciler.executors.node.gpus import ledger
 from cluster_reconciler.executors.providers.gpus import sites, waiting_line
-from cluster_reconciler.executors.providers.gpus.choice import Requirement, shortage
+from cluster_reconciler.executors.providers.gpus.choice import GpuRequirement, shortage
 from tests.kits.gpus.queue import Run
 
 
@@ -104,7 +104,7 @@ def test_a_group_that_may_share_gpus_with_other_programs_gets_a_busy_gpu_only_wh
 
 @pytest.mark.usefixtures("bench", "programs")
 def test_the_gpu_shortage_message_says_how_many_gpus_are_needed_and_which_gpu_host_is_drained():
-    survey, requirement = ledger.Ledger().survey(), Requirement("A100", "A100", 1, None)
+    survey, requirement = ledger.Ledger().survey(), GpuRequirement("A100", "A100", 1, None)
     surveys = {"h1": {**survey, "devices": []}, "h2": survey}
     barred = {name: f"{name} is drained" for name in surveys}
 

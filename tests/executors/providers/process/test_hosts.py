@@ -61,7 +61,9 @@ def test_a_node_has_the_callers_limit_of_open_files(ground, limit_files):
 def test_a_node_beyond_the_open_file_limit_is_refused_with_advice_to_raise_ulimit(
     ground, limit_files
 ):
-    limit_files(len(os.listdir("/proc/self/fd")) + open_files.SPARE + 2 * open_files.FILES_A_NODE)
+    limit_files(
+        len(os.listdir("/proc/self/fd")) + open_files.RESERVED + 2 * open_files.FILES_A_NODE
+    )
     first, second = (ground.start(name=name) for name in "ab")
 
     with pytest.raises(ProviderError, match="has room for 2 nodes; raise `ulimit -n`"):

@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from cluster_reconciler.actors.service.leaving.facts import terms_of
-from cluster_reconciler.decider.leaving import Progress, Safe, if_left
+from cluster_reconciler.decider.leaving import NodeProgress, Safe, if_left
 from cluster_reconciler.executors.providers.remote.machines.unfit_hosts import UNFIT_S
 from cluster_reconciler.executors.providers.slurm.clients import Clients
 from cluster_reconciler.executors.providers.slurm.machines import SlurmProvider
@@ -45,7 +45,7 @@ def test_a_job_without_a_shared_disk_cannot_be_left(is_unshared, safe):
 
         asyncio.run(disk.compare_views(Mock(), "7"))
 
-        assert if_left(terms_of(Mock(), provider, None), Progress.BEGUN).safe is safe
+        assert if_left(terms_of(Mock(), provider, None), NodeProgress.BEGUN).safe is safe
 
 
 @pytest.mark.process

@@ -13,7 +13,7 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.remote.machines.listing import Listed
 from cluster_reconciler.executors.providers.remote.machines.verdicts import Verdicts, judged
 from cluster_reconciler.executors.providers.slurm import accounts
-from cluster_reconciler.executors.providers.slurm.accounts import Accounts
+from cluster_reconciler.executors.providers.slurm.accounts import JobAccounting
 from cluster_reconciler.messages import AttemptIdentity
 
 SACCT = """1|COMPLETED|0:0|01:00:00|n1|t.cr-a
@@ -25,7 +25,7 @@ SACCT = """1|COMPLETED|0:0|01:00:00|n1|t.cr-a
 
 
 def ended(*machines):
-    return Accounts(lambda *_: SACCT, "t.cr-").ended(machines)
+    return JobAccounting(lambda *_: SACCT, "t.cr-").ended(machines)
 
 
 def test_only_our_own_completed_jobs_have_the_exit_code_0_in_the_accounts():
@@ -39,7 +39,7 @@ def test_a_failed_sacct_is_asked_again_but_only_after_a_pause(monkeypatch):
     monkeypatch.setattr(accounts, "monotonic", clock)
     record = Mock(identity=AttemptIdentity(1, "job-0", 1), machine="1", listed=None, answers=False)
     verdicts = after_squeue_forgot([record])
-    verdicts.accounted = Accounts(sacct, "t.cr-").ended
+    verdicts.accounted = JobAccounting(sacct, "t.cr-").ended
     for _ in range(2):
         verdicts.recall(record, "1")
     assert (record.listed, sacct.call_count) == (None, 1)
@@ -52,7 +52,7 @@ def test_a_failed_sacct_is_asked_again_but_only_after_a_pause(monkeypatch):
 
 @pytest.mark.parametrize(("hosts", "unfit"), [("n1", "n1"), ("n[1-2]", ""), ("None assigned", "")])
 def test_the_accounts_name_an_unfit_host(hosts, unfit):
-    found = Accounts(lambda *_: f"1|FAILED|127:0|1:00|{hosts}|t", "t").ended(["1"])
+    found = JobAccounting(lambda *_: f"1|FAILED|127:0|1:00|{hosts}|t", "t").ended(["1"])
 
     assert found["1"].unfit_host == unfit
 

@@ -9,7 +9,7 @@ from cluster_reconciler import CommandAddress
 from cluster_reconciler.executors.providers.common.ownership import ATTEMPT, DIGEST, NODE
 from cluster_reconciler.executors.providers.remote.batch.queue_poller import QueueRecord
 from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecords
-from cluster_reconciler.executors.providers.slurm.allocations import Allocations, TooLarge
+from cluster_reconciler.executors.providers.slurm.allocations import Allocations, GangTooLarge
 from cluster_reconciler.executors.providers.slurm.gangs import Gangs
 from cluster_reconciler.executors.providers.slurm.jobs import Job
 from cluster_reconciler.messages import AttemptIdentity
@@ -74,5 +74,5 @@ def test_ending_a_multi_node_slurm_job_needs_scancel_only_if_some_node_will_not_
 
 def test_the_comment_field_of_a_slurm_job_has_room_to_list_100_nodes_but_not_1000():
     submitted(range(20, 120))
-    with pytest.raises(TooLarge):
+    with pytest.raises(GangTooLarge):
         submitted(range(20, 1020))

@@ -8,7 +8,7 @@ from cluster_reconciler.executors.providers.remote.transport.programs import Fin
 from cluster_reconciler.executors.providers.slurm import partitions
 from cluster_reconciler.executors.providers.slurm.clients import failure_of_sbatch
 from cluster_reconciler.executors.providers.slurm.jobs import Job
-from cluster_reconciler.executors.providers.slurm.limits import Limits
+from cluster_reconciler.executors.providers.slurm.limits import QueueLimits
 from cluster_reconciler.executors.providers.slurm.request import (
     SlurmOptions,
     minutes,
@@ -172,7 +172,7 @@ def test_a_slurm_qos_limit_given_as_a_percentage_is_not_mistaken_for_a_number_of
     flags, is_misfit
 ):
     line = "7|PENDING|n/a|1:00|1:00|N/A|N/A|N/A|0|0|p|5|u|q|a|cpu=32|QOSMaxCpuPerUserLimit|cr|{}|"
-    limits = Limits(lambda *_: f"q|{flags}|cpu=20", list)
+    limits = QueueLimits(lambda *_: f"q|{flags}|cpu=20", list)
     assert bool(limits.misfit(Job.read(line))) == is_misfit
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cluster_reconciler.executors.outages import Login
+from cluster_reconciler.executors.outages import HostLogin
 from cluster_reconciler.executors.providers.common.abandoned import Abandoned, given_up
 from tests.kits.control.fixtures import user  # noqa: F401
 from tests.kits.ssh.outage_kit import cut_off, hint_in, workers, write_project
@@ -11,7 +11,7 @@ from tests.kits.variants import proofs
 
 # ruff: noqa: F811  # `user` is a fixture
 
-GPU1, ROOT = Login("gpu1", "python3", "/config", None), "/state/host-a"
+GPU1, ROOT = HostLogin("gpu1", "python3", "/config", None), "/state/host-a"
 LOCAL = 'name = "lab"\n[groups.w]\ncommand = "echo up; exec sleep 1000"\nready.output = "up"\n'
 
 
@@ -20,11 +20,16 @@ LOCAL = 'name = "lab"\n[groups.w]\ncommand = "echo up; exec sleep 1000"\nready.o
     ("root", "login", "said", "is_there"),
     [
         (ROOT, GPU1, {"root": ROOT}, True),
-        (ROOT, Login("new", "python3", "/other", None), {"root": ROOT, "aliases": ["gpu1"]}, True),
-        (ROOT, Login("new", "python3", "/config", None), {"root": ROOT}, False),
+        (
+            ROOT,
+            HostLogin("new", "python3", "/other", None),
+            {"root": ROOT, "aliases": ["gpu1"]},
+            True,
+        ),
+        (ROOT, HostLogin("new", "python3", "/config", None), {"root": ROOT}, False),
         (ROOT, GPU1, {"root": "/state/host-b"}, False),
         ("", GPU1, {"root": ROOT}, True),
-        ("", Login("gpu1", "python3", "/config", "/scratch"), {"root": ROOT}, False),
+        ("", HostLogin("gpu1", "python3", "/config", "/scratch"), {"root": ROOT}, False),
     ],
     ids=["same", "renamed", "namesake", "another machine", "never seen", "another state_dir"],
 )

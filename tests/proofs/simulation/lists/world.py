@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from cluster_reconciler import messages as msg
 from cluster_reconciler.actors.runtime.monitors.spend import paid_among
 from cluster_reconciler.actors.runtime.takeover.first_contact import FirstContact
-from cluster_reconciler.actors.runtime.takeover.resume import _without_unsent_orders
+from cluster_reconciler.actors.runtime.takeover.from_store import _without_unsent_orders
 from cluster_reconciler.actors.store import first_state
 from tests.proofs.simulation.acts import ACTS
 from tests.proofs.simulation.jobs.oracle import JobsOracle

@@ -33,7 +33,7 @@ from cluster_reconciler.executors.providers.remote.batch import queue_poller, sc
 from cluster_reconciler.executors.providers.remote.machines import listing
 from cluster_reconciler.executors.providers.remote.transport.programs import Finished
 from cluster_reconciler.executors.providers.slurm import machines, records
-from cluster_reconciler.executors.providers.slurm.chain import Trigger
+from cluster_reconciler.executors.providers.slurm.chain import PassTrigger
 from cluster_reconciler.executors.providers.slurm.clients import Clients
 from cluster_reconciler.executors.providers.slurm.jobs import Job
 from tests.proofs.command_line import parser_of
@@ -74,7 +74,7 @@ class Task:
         return msg.LogicalNodeSpec(RUN, self.name, "t", "t", "slurm", boot=boot)
 
 
-class SlurmNight(clock.Clock):
+class SlurmNight(clock.WaitingClock):
     """The clock, Slurm and the state file of one night."""
 
     def __init__(self, seed, folder):
@@ -166,7 +166,7 @@ class SlurmNight(clock.Clock):
 
 
 class Pass:
-    """One process.  It takes over as `takeover/resume.py` does, and stands in for its chain."""
+    """One process.  It takes over as `takeover/from_store.py` does, and stands in for its chain."""
 
     def __init__(self, night):
         self.night = night
@@ -214,7 +214,7 @@ class Pass:
             if rules.is_done(run, file, self._status):
                 return self.trigger
             assert night.fault_rate or night.now < self.began + WALL_S, "a pass meets its wall time"
-        return Trigger(seconds=night.chance.choice((0, 30, 1000)))
+        return PassTrigger(seconds=night.chance.choice((0, 30, 1000)))
 
     def drain(self):
         self.night.seen["down"] += 1

@@ -7,7 +7,7 @@ import pytest
 
 from cluster_reconciler import Group, ProviderError
 from cluster_reconciler.executors.providers.docker.engine import host_config
-from cluster_reconciler.executors.providers.docker.engine.api import Version
+from cluster_reconciler.executors.providers.docker.engine.api import EngineVersion
 from tests.kits.docker.docker_kit import Node
 from tests.kits.docker.engines import own_engine
 
@@ -29,7 +29,7 @@ def running_engine():
     ],
 )
 def test_gpus_are_requested_as_cdi_devices_on_podman_5_4(gpus, others, names):
-    engine = SimpleNamespace(version=lambda: Version(True, "5.4.0-dev", "linux", "amd64"))
+    engine = SimpleNamespace(version=lambda: EngineVersion(True, "5.4.0-dev", "linux", "amd64"))
 
     request = host_config.for_engine(
         {"HostConfig": host_config.describe_devices(gpus, others)}, engine

@@ -15,6 +15,6 @@ def test_the_warning_waits_until_the_silence_lasts(monkeypatch, silent_for, warn
     node.link = Mock(down_since=0, silence=10, fault="the job has ended")
     node.timeout = Mock(outlasts_period=True, show_silence=Mock(return_value=3600))
 
-    seconds = asyncio.run(nodes.Node.show_silence(node))
+    seconds = asyncio.run(nodes.RemoteNode.show_silence(node))
 
     assert (node._warn_of_silence.call_count, seconds) == (warnings, next_look)

@@ -50,7 +50,7 @@ def amend(cluster, **keys):
     shape = replace(cluster.shape, groups=(replace(group, boot=boot),))
     cluster.update_desired(replace(shape, generation=shape.generation + 1))
     cluster.wait_converged(DEADLINE_S)
-    cluster.status()  # The pass has ended.
+    cluster.status()  # The cycle has ended.
 
 
 @pytest.mark.parametrize("keys", [{}, {"count": 2, "together": True}])

@@ -12,7 +12,7 @@ from cluster_reconciler.executors.providers.remote.transport import login_host, 
 from cluster_reconciler.executors.providers.remote.transport.programs import (
     AT_ONCE,
     Finished,
-    NoAnswer,
+    NoProgramAnswer,
     NotRun,
     Programs,
 )
@@ -83,7 +83,7 @@ def test_a_scheduler_command_that_times_out_is_killed_and_its_outcome_is_reporte
 ):
     seconds = f"1000.{os.getpid()}"
 
-    with pytest.raises(NoAnswer, match=r"`sleep` has not answered within 0\.05 s") as raised:
+    with pytest.raises(NoProgramAnswer, match=r"`sleep` has not answered within 0\.05 s") as raised:
         programs.run(["sleep", seconds], seconds=0.05)
 
     assert raised.value.error.disposition is Disposition.AMBIGUOUS
@@ -122,7 +122,7 @@ def test_scheduler_commands_share_one_ssh_connection_and_reopen_it_after_a_disco
 
         host.hang_up()
 
-        with pytest.raises(NoAnswer, match="the connection to login host h0 was closed"):
+        with pytest.raises(NoProgramAnswer, match="the connection to login host h0 was closed"):
             running.result()
     until(lambda: not host.processes(), "the relay and its program end")
     until(lambda: works(remote), "a new login")

@@ -161,8 +161,8 @@ def test_a_reboot_does_not_extend_the_shutdown_deadline(rack, date, seconds, exp
     reboot_with(box, line(int(time.time()) + date, seconds, 30))
 
     assert left(box) == about(expected)
-    # The spare time is given once, so a machine that keeps rebooting ends too.
-    until(lambda: box.run(f"cat {DEADLINE}").split()[2] == "0", "no spare time is left")
+    # The margin is given once, so a machine that keeps rebooting ends too.
+    until(lambda: box.run(f"cat {DEADLINE}").split()[2] == "0", "no margin is left")
 
 
 @pytest.mark.server

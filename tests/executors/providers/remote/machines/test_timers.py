@@ -15,7 +15,7 @@ from cluster_reconciler.executors.node.keeper.timer import NO_LIMIT, ORDERS
 from cluster_reconciler.executors.providers.remote.agent import link
 from cluster_reconciler.executors.providers.remote.agent.links import Links
 from cluster_reconciler.executors.providers.remote.machines import logins, timers
-from cluster_reconciler.executors.providers.remote.machines.timers import Timers
+from cluster_reconciler.executors.providers.remote.machines.timers import SelfDestructTimers
 from cluster_reconciler.executors.renting import Alone
 from cluster_reconciler.messages import AttemptIdentity
 from cluster_reconciler.messages.money import UNTIL_SPENT, Budget
@@ -135,9 +135,9 @@ def test_a_job_allowed_to_outlive_its_reconciler_needs_a_time_limit_or_budget_to
 def test_a_newly_rented_machine_is_set_to_shut_down_before_the_budget_runs_out(
     paused_clock, budgets, most, least
 ):
-    settings = link.Settings("python3", None, None, 120, HOUR, ())
+    settings = link.LinkSettings("python3", None, None, 120, HOUR, ())
     with closing(Links(settings)) as links:
-        timers = Timers(links, Cloud.traits)
+        timers = SelfDestructTimers(links, Cloud.traits)
         timers.spending = SimpleNamespace(seconds_left=iter(budgets).__next__)
 
         scripts = [timers.script_for(shape().expand()["w-0"]) for _ in budgets]

@@ -8,8 +8,8 @@ from cluster_reconciler.executors.node.trees.delivery import CODE, deliver, unch
 from cluster_reconciler.executors.node.trees.listing import Tree, packed, unpacked
 from cluster_reconciler.executors.node.trees.stream import (
     END,
-    Progress,
-    Reader,
+    SectionReader,
+    TransferProgress,
     content,
     section,
     wanted_in,
@@ -18,7 +18,7 @@ from cluster_reconciler.executors.node.trees.stream import (
 Write = Callable[[bytes], object]
 
 
-def send_tree(tree: Tree, reader: Reader, write: Write) -> str:
+def send_tree(tree: Tree, reader: SectionReader, write: Write) -> str:
     """Upload the files of `tree` that the controller lacks, and return the controller's error
     message, or an empty string on success.
 
@@ -28,14 +28,14 @@ def send_tree(tree: Tree, reader: Reader, write: Write) -> str:
     if error := _text_in(reader):
         return error
     wanted = wanted_in(reader.section(), tree.entries)
-    write_blocks(content(tree, wanted, Progress()), write)
+    write_blocks(content(tree, wanted, TransferProgress()), write)
     return _text_in(reader)
 
 
 def receive_tree(
     records: str,
     work: str,
-    reader: Reader,
+    reader: SectionReader,
     write: Write,
     *,
     before: Callable[[Tree], object] = bool,
@@ -58,7 +58,7 @@ def receive_tree(
         with locked(files):
             present = unchanged_files(records, work, CODE)
             arrived = Cache(files, entries, present, is_shared=False)
-            receiver = arrived.receiver(Progress())
+            receiver = arrived.receiver(TransferProgress())
             write_blocks([END, *receiver.request()], write)
             receiver.receive(blocks := reader.section())
             for index, why in receiver.failed.items():
@@ -79,5 +79,5 @@ def write_blocks(blocks: Iterable[bytes], write: Write) -> None:
         write(block)
 
 
-def _text_in(reader: Reader) -> str:
+def _text_in(reader: SectionReader) -> str:
     return os.fsdecode(b"".join(reader.section()))

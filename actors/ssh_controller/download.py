@@ -5,16 +5,16 @@ from collections.abc import Callable
 from functools import partial
 
 from cluster_reconciler.actors.control.run_dir.controlled import Controlled
-from cluster_reconciler.actors.controller.link import Link
-from cluster_reconciler.actors.controller.live import LiveDownload
-from cluster_reconciler.actors.controller.outputs import download_outputs, is_over
-from cluster_reconciler.actors.controller.records import download_records
 from cluster_reconciler.actors.records.homes import state_home
 from cluster_reconciler.actors.records.live import remove_live
+from cluster_reconciler.actors.ssh_controller.link import ControllerLink
+from cluster_reconciler.actors.ssh_controller.live import LiveDownload
+from cluster_reconciler.actors.ssh_controller.outputs import download_outputs, is_over
+from cluster_reconciler.actors.ssh_controller.records import download_records
 
 
 def download_run(
-    link: Link, run: Controlled, inform: Callable[[str], None], *, again: bool
+    link: ControllerLink, run: Controlled, inform: Callable[[str], None], *, again: bool
 ) -> tuple[list[str], list[str]]:
     """Download what is new, and return the folders that have arrived and the errors.
 

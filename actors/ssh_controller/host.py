@@ -30,14 +30,19 @@ from cluster_reconciler.actors.control.run_dir.archive import ended_at, ended_ru
 from cluster_reconciler.actors.control.run_dir.controlled import MIRROR_LOCKS, locked
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, run_folders
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles, StoredSource
-from cluster_reconciler.actors.controller import requests
-from cluster_reconciler.actors.controller.link import Broken, Link, Stream, in_background
-from cluster_reconciler.actors.controller.requests import Reply, send
+from cluster_reconciler.actors.ssh_controller import requests
+from cluster_reconciler.actors.ssh_controller.link import (
+    Broken,
+    ControllerLink,
+    LinkStream,
+    in_background,
+)
+from cluster_reconciler.actors.ssh_controller.requests import HostReply, send
 from cluster_reconciler.executors.node.trust import make_private
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
 
-class Mirror(msgspec.Struct, frozen=True):
+class MirrorPaths(msgspec.Struct, frozen=True):
     """Translates between paths on the user's machine and their copies on the controller host."""
 
     host: str
@@ -60,10 +65,10 @@ class Mirror(msgspec.Struct, frozen=True):
         return text
 
 
-class _Host:
+class _ControllerHost:
     def __init__(self, begin: requests.Begin) -> None:
         self._folder = os.path.realpath(default_state_dir() / "controller")
-        self.mirror = mirror = Mirror(begin.host, f"{self._folder}/mirror", begin.directory)
+        self.mirror = mirror = MirrorPaths(begin.host, f"{self._folder}/mirror", begin.directory)
         self._chosen: dict[str | None, RunFiles] = {}
         self._dashboard = 0
         with suppress(OSError):  # With a full disk, `status` and `down` must still work.
@@ -87,16 +92,16 @@ class _Host:
         handed_over.take(handed_over.Secrets(secrets.variables, files))
         os.environ.update(secrets.keys)
 
-    def serve(self, request: requests.Request, stream: Stream) -> None:
+    def serve(self, request: requests.Request, stream: LinkStream) -> None:
         with stream:
             try:
                 self._serve(request, stream)
             except ControlError as error:
-                send(stream, Reply(None, self.mirror.shown(str(error)), type(error).__name__))
+                send(stream, HostReply(None, self.mirror.shown(str(error)), type(error).__name__))
             except Exception as error:  # noqa: BLE001 - the laptop reports it
-                send(stream, Reply(None, f"on {self.mirror.host}: {str(error) or type(error)}"))
+                send(stream, HostReply(None, f"on {self.mirror.host}: {str(error) or type(error)}"))
 
-    def _serve(self, request: requests.Request, stream: Stream) -> None:
+    def _serve(self, request: requests.Request, stream: LinkStream) -> None:
         match request:
             case requests.Hold(paths):
                 self._hold(paths, stream)
@@ -105,25 +110,25 @@ class _Host:
             case requests.Runs(ended):
                 from cluster_reconciler.actors.control.client.all_runs import list_runs
 
-                send(stream, Reply(self._shown(list_runs(ended=ended))))
+                send(stream, HostReply(self._shown(list_runs(ended=ended))))
             case requests.Look():
-                send(stream, Reply(self._look(request)))
+                send(stream, HostReply(self._look(request)))
             case requests.Send(folder):
-                from cluster_reconciler.actors.controller.outputs import send_folder
+                from cluster_reconciler.actors.ssh_controller.outputs import send_folder
 
                 send_folder(self.mirror.of(folder), stream)
             case requests.SendRecords(home, sizes, project):
                 from cluster_reconciler.actors.control.run_dir.intake import take_in
-                from cluster_reconciler.actors.controller.records import send_records
                 from cluster_reconciler.actors.records.homes import state_home
+                from cluster_reconciler.actors.ssh_controller.records import send_records
 
                 take_in(self.mirror.root)
                 here = state_home(self.mirror.of(project)) if project else self.mirror.of(home)
                 send_records(here, sizes, stream)
             case requests.AskLive(home):
-                from cluster_reconciler.actors.controller import live
+                from cluster_reconciler.actors.ssh_controller import live
 
-                send(stream, Reply(live.answer(self.mirror.of(home), request)))
+                send(stream, HostReply(live.answer(self.mirror.of(home), request)))
             case requests.TakeRecords() | requests.Lacking() | requests.Take():
                 self._take_results(request, stream)
             case requests.Ask():
@@ -145,7 +150,7 @@ class _Host:
 
         return f"{self._folder}/{kind}/{sha256(os.fsencode(path)).hexdigest()[:16]}"
 
-    def _hold(self, paths: list[str], stream: Stream) -> None:
+    def _hold(self, paths: list[str], stream: LinkStream) -> None:
         """Lock the uploaded copies of `paths`, so that no other command can change them.
 
         Send each busy path on `stream` before waiting for it, and send "" when locking is done.
@@ -160,21 +165,21 @@ class _Host:
             try:
                 MIRROR_LOCKS.enter_context(locked(file, mode | LOCK_NB))
             except BlockingIOError:
-                send(stream, Reply(path))
+                send(stream, HostReply(path))
                 MIRROR_LOCKS.enter_context(locked(file, mode))
             except OSError:  # The transfer reports a full disk, with advice.
                 break
-        send(stream, Reply(""))
+        send(stream, HostReply(""))
 
-    def _receive(self, path: str, stream: Stream, *, is_data: bool) -> None:
-        from cluster_reconciler.actors.controller.outputs import spare_results
-        from cluster_reconciler.actors.controller.trees import receive_tree
-        from cluster_reconciler.executors.node.trees.stream import Reader
+    def _receive(self, path: str, stream: LinkStream, *, is_data: bool) -> None:
+        from cluster_reconciler.actors.ssh_controller.outputs import spare_results
+        from cluster_reconciler.actors.ssh_controller.trees import receive_tree
+        from cluster_reconciler.executors.node.trees.stream import SectionReader
 
         work = self._without_links(os.path.dirname(path))
         records = self._records("trees", path)
-        spare = partial(spare_results, records, work, is_data=is_data)
-        receive_tree(records, work, Reader(stream.pieces()), stream.write, before=spare)
+        protect = partial(spare_results, records, work, is_data=is_data)
+        receive_tree(records, work, SectionReader(stream.pieces()), stream.write, before=protect)
 
     def _without_links(self, folder: str) -> str:
         """Return where this host keeps its copy of a user's folder.  Delete symlinks on the way."""
@@ -184,22 +189,24 @@ class _Host:
                 above.unlink()  # An earlier upload created this link, which may point anywhere.
         return str(here)
 
-    def _take_results(self, request: requests.Request, stream: Stream) -> None:
-        from cluster_reconciler.actors.controller import records, resuming
+    def _take_results(self, request: requests.Request, stream: LinkStream) -> None:
         from cluster_reconciler.actors.records.homes import state_home
+        from cluster_reconciler.actors.ssh_controller import records, resuming
 
         match request:
             case requests.TakeRecords(home, project):
                 here = state_home(self.mirror.of(project)) if project else self._without_links(home)
                 records.take_records(here, stream)
             case requests.Lacking(run, homes):
-                send(stream, Reply(resuming.lacking(run, map(self.mirror.of, homes))))
+                send(stream, HostReply(resuming.lacking(run, map(self.mirror.of, homes))))
             case requests.Take(result):
                 folder = self._without_links(result.folder)
-                resuming.take_folder(requests.Result(folder, result.key, result.origin), stream)
+                resuming.take_folder(
+                    requests.OutputFolder(folder, result.key, result.origin), stream
+                )
 
     def _look(self, request: requests.Look) -> requests.Found:
-        from cluster_reconciler.actors.controller.outputs import folders_in, key_of
+        from cluster_reconciler.actors.ssh_controller.outputs import folders_in, key_of
         from cluster_reconciler.executors import origins
 
         def is_meant(folder: RunFolder) -> bool:
@@ -214,7 +221,7 @@ class _Host:
         for folder in (path for top in request.outputs for path in folders_in(self.mirror.of(top))):
             key, origin = key_of(folder), self._shown(origins.read(folder))
             record = origin if isinstance(origin, dict) else None
-            results.append(requests.Result(folder[len(self.mirror.root) :], key, record))
+            results.append(requests.OutputFolder(folder[len(self.mirror.root) :], key, record))
         ends = []
         for run in filter(is_meant, ended_runs()):
             status = StoredSource(run).results()
@@ -222,7 +229,7 @@ class _Host:
                 ends.append(ended_at(run))
         return requests.Found(is_up, results, time.time() - max(ends, default=0))
 
-    def _ask(self, ask: requests.Ask, stream: Stream) -> None:
+    def _ask(self, ask: requests.Ask, stream: LinkStream) -> None:
         from cluster_reconciler.actors.control.api import protocol
         from cluster_reconciler.actors.control.client.connection import Connection
         from cluster_reconciler.actors.control.client.selection import find_run
@@ -237,16 +244,16 @@ class _Host:
             chosen = requests.Chosen(
                 run.name, file, run.has_ended(), start.id if start else "", origin.default_provider
             )
-            send(stream, Reply(chosen))
+            send(stream, HostReply(chosen))
             return
         answer = run.answer_to(msgspec.json.decode(ask.request, type=protocol.Request))
         if isinstance(answer, socket.socket):
-            send(stream, Reply())
+            send(stream, HostReply())
             stream.join(answer)
         else:
-            send(stream, Reply(answer))
+            send(stream, HostReply(answer))
 
-    def _serve_dashboard(self, run: str | None, stream: Stream) -> None:
+    def _serve_dashboard(self, run: str | None, stream: LinkStream) -> None:
         import asyncio
 
         from cluster_reconciler.actors.control.client.selection import find_run
@@ -259,11 +266,11 @@ class _Host:
             find_run(run, ended=True)
         server = Dashboard(0, run)
         self._dashboard = server.port
-        send(stream, Reply(server.address))
+        send(stream, HostReply(server.address))
         asyncio.run(server.serve(asyncio.Event()))
 
 
-def _request_in(stream: Stream) -> requests.Request:
+def _request_in(stream: LinkStream) -> requests.Request:
     request: requests.Request = msgspec.convert(json.loads(stream.read()), requests.Request)
     return request
 
@@ -303,7 +310,7 @@ def _node_of(file: str, names: list[str]) -> str:
     return "" if node in {"", own} else f"{node}:{port}"
 
 
-def serve(run_verb: Callable[[requests.Verb, Stream, Mirror], None]) -> None:
+def serve(run_verb: Callable[[requests.Verb, LinkStream, MirrorPaths], None]) -> None:
     """Serve requests from the user's machine over standard input and output until it disconnects.
 
     `run_verb` runs each subcommand, on the main thread.  The connection is moved to other file
@@ -319,11 +326,11 @@ def serve(run_verb: Callable[[requests.Verb, Stream, Mirror], None]) -> None:
     for number in range(3):
         os.dup2(nowhere, number)
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    link = Link(source, sink, is_host=True, broken=partial(os._exit, 0))
+    link = ControllerLink(source, sink, is_host=True, broken=partial(os._exit, 0))
     begin = _request_in(link.accepted.get())
     assert isinstance(begin, requests.Begin), "that is the first request"
-    host = _Host(begin)
-    verbs = SimpleQueue[tuple[requests.Verb, Stream]]()
+    host = _ControllerHost(begin)
+    verbs = SimpleQueue[tuple[requests.Verb, LinkStream]]()
     in_background(_accept, link, host, verbs)
     while True:
         # Ignore a Ctrl-C for a subcommand that has already ended.
@@ -332,7 +339,11 @@ def serve(run_verb: Callable[[requests.Verb, Stream, Mirror], None]) -> None:
             MIRROR_LOCKS.close()
 
 
-def _accept(link: Link, host: _Host, verbs: SimpleQueue[tuple[requests.Verb, Stream]]) -> None:
+def _accept(
+    link: ControllerLink,
+    host: _ControllerHost,
+    verbs: SimpleQueue[tuple[requests.Verb, LinkStream]],
+) -> None:
     """Hand out the requests, also while a subcommand occupies the main thread."""
     try:
         while True:

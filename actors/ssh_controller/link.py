@@ -38,13 +38,13 @@ def in_background(work: Callable[..., object], *arguments: object) -> threading.
     return thread
 
 
-class Stream:
+class LinkStream:
     """One of the two-way message streams that share a connection to or from a controller host.
 
     One thread may read, and any number may write.  Methods raise Broken once the stream is closed.
     """
 
-    def __init__(self, link: "Link", number: int) -> None:
+    def __init__(self, link: "ControllerLink", number: int) -> None:
         self._link, self._number = link, number
         self._arrived = SimpleQueue[bytes | None]()
         self._room, self._unconfirmed, self._is_closed = WINDOW_BYTES, 0, False
@@ -120,7 +120,7 @@ class Stream:
                 writer.join()  # Deliver the data that has already arrived.
 
 
-class Link:
+class ControllerLink:
     """A single connection between the user's machine and a controller host, which multiplexes many
     streams.
 
@@ -137,8 +137,8 @@ class Link:
         `is_host` is true on the controller's side.  If the connection is lost, `broken()` is called
         once.  That callback must make any blocked write to `sink` fail.
         """
-        self.streams: dict[int, Stream] = {}
-        self.accepted = SimpleQueue[Stream]()
+        self.streams: dict[int, LinkStream] = {}
+        self.accepted = SimpleQueue[LinkStream]()
         self.is_broken = threading.Event()
         self.host_id = ""
         """The random id that the controller sent on connecting, which identifies its state
@@ -149,10 +149,10 @@ class Link:
         self.reader = in_background(self._read)
         in_background(self._beat)
 
-    def open(self) -> Stream:
+    def open(self) -> LinkStream:
         """Open a new stream.  Raises Broken if the connection is lost."""
         number = next(self._numbers)
-        stream = self.streams[number] = Stream(self, number)
+        stream = self.streams[number] = LinkStream(self, number)
         self.send(_OPEN, number)
         return stream
 
@@ -180,7 +180,7 @@ class Link:
                     return
                 data = self._exactly(size)
                 if kind == _OPEN and self._is_host:
-                    self.streams[number] = Stream(self, number)
+                    self.streams[number] = LinkStream(self, number)
                     self.accepted.put(self.streams[number])
                 elif stream := self.streams.get(number):
                     stream.take(kind, data)

@@ -12,7 +12,7 @@ import pytest
 from cluster_reconciler.executors.inside import Run, Visit
 from cluster_reconciler.executors.node.keeper.logs import encoded
 from cluster_reconciler.executors.node.machine import read
-from cluster_reconciler.executors.providers.process import Containment, kept, sessions, spares
+from cluster_reconciler.executors.providers.process import Containment, idle_keepers, kept, sessions
 from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
 from cluster_reconciler.executors.providers.process.processes import identify
 from cluster_reconciler.messages import EndCause
@@ -29,8 +29,8 @@ pytestmark = [
 
 @pytest.fixture(autouse=True)
 def patience(monkeypatch):
-    """On a busy machine a test may take longer than a spare waits."""
-    monkeypatch.setattr(spares, "WAIT_SECONDS", 1000)
+    """On a busy machine a test may take longer than an idle keeper waits."""
+    monkeypatch.setattr(idle_keepers, "WAIT_SECONDS", 1000)
 
 
 def keeper_of(node):
@@ -215,9 +215,11 @@ def test_killing_an_idle_supervising_process_does_not_harm_the_next_task(
 def test_an_idle_supervising_process_exits_on_timeout_or_provider_shutdown(ground, monkeypatch, by):
     first = ran(ground, "n-0")
 
-    monkeypatch.setattr(spares, "WAIT_SECONDS", 0) if by == "waiting" else ground.provider.close()
+    monkeypatch.setattr(
+        idle_keepers, "WAIT_SECONDS", 0
+    ) if by == "waiting" else ground.provider.close()
 
-    until(lambda: not os.path.exists(f"/proc/{first.pid}"), "the end of the spare")
+    until(lambda: not os.path.exists(f"/proc/{first.pid}"), "the end of the idle keeper")
 
 
 def test_an_idle_supervising_process_exits_when_the_reconciler_is_killed(containment, tmp_path):
@@ -230,7 +232,7 @@ def test_an_idle_supervising_process_exits_when_the_reconciler_is_killed(contain
 
     pid = int(subprocess.run([sys.executable, "-c", program], stdout=PIPE, check=False).stdout)
 
-    until(lambda: identify(pid) is None, "the end of the spare")
+    until(lambda: identify(pid) is None, "the end of the idle keeper")
 
 
 def test_a_task_that_reuses_a_supervising_process_survives_a_provider_restart(

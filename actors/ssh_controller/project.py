@@ -19,7 +19,6 @@ from msgspec import Struct
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.controlled import Controlled, controlled_runs
 from cluster_reconciler.actors.control.run_dir.projects import full_name
-from cluster_reconciler.actors.controller.requests import Secrets
 from cluster_reconciler.actors.records.commits import commit_in, patch_in
 from cluster_reconciler.actors.shapes.checks.controller import (
     paths_of_controller,
@@ -27,6 +26,7 @@ from cluster_reconciler.actors.shapes.checks.controller import (
 )
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.shapes.syntax.reading import read_document
+from cluster_reconciler.actors.ssh_controller.requests import Secrets
 from cluster_reconciler.executors import copied_files, kinds, named_inputs
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.kinds.paths import full_path, is_rooted

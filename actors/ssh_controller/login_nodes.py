@@ -7,7 +7,7 @@ greeting (see `host._node_of`), and the laptop then logs in once more, through t
 import re
 import shlex
 
-from cluster_reconciler.actors.controller.login import COMMAND
+from cluster_reconciler.actors.ssh_controller.login import COMMAND
 
 
 def is_address(node: str) -> bool:

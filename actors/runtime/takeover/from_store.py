@@ -1,5 +1,5 @@
-"""Resumes a run from its state file: locks the run, reads the file, and lists the machines of all
-providers concurrently.
+"""Takes a run over from its state file: locks the run, reads the file, and lists the machines of
+all providers concurrently.
 
 No machine is destroyed here.  The driver destroys unwanted machines while it attaches to the
 remaining nodes.
@@ -101,7 +101,7 @@ def finishes_jobs(provider: Provider) -> bool:
     return (can := Capabilities.of(provider).finishing) is not None and can.finishes_jobs
 
 
-def resume(
+def take_over_from_store(
     providers: Sequence[Provider],
     shape: ClusterShape,
     store: RunStore,

@@ -15,9 +15,9 @@ import time
 from contextlib import suppress
 from functools import partial
 
-from cluster_reconciler.actors.controller.trees import receive_tree
+from cluster_reconciler.actors.ssh_controller.trees import receive_tree
 from cluster_reconciler.executors.node.trees.listing import Tree
-from cluster_reconciler.executors.node.trees.stream import Reader
+from cluster_reconciler.executors.node.trees.stream import SectionReader
 from cluster_reconciler.executors.synced import sync_files
 
 UNUSED_S, SILENCE_S = 7 * 24 * 3600, 60.0
@@ -60,7 +60,7 @@ def main() -> None:
     _remove_unused(folder)
     write(json.dumps(facts()).encode() + b"\n")
     select.select([0], [], [])  # The laptop may download libraries first.
-    reader = Reader(iter(read, b""))
+    reader = SectionReader(iter(read, b""))
     receive_tree(folder, site, reader, write, after=partial(_finish, folder, site))
 
 

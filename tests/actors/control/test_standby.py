@@ -62,7 +62,7 @@ def test_a_file_of_the_project_hides_no_library_from_the_reconciler(user):
     user.commands(2)
 
 
-def test_a_refused_start_leaves_no_spare_process(user):
+def test_a_refused_start_leaves_no_standby_process(user):
     user.write(top="no_such_key = 1")
     checking = """
 import os

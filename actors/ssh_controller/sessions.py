@@ -11,8 +11,8 @@ import msgspec
 
 from cluster_reconciler.actors.control.api import protocol
 from cluster_reconciler.actors.control.errors import NoAnswer
-from cluster_reconciler.actors.controller import requests
-from cluster_reconciler.actors.controller.link import Broken, Link, in_background
+from cluster_reconciler.actors.ssh_controller import requests
+from cluster_reconciler.actors.ssh_controller.link import Broken, ControllerLink, in_background
 
 T = TypeVar("T")
 
@@ -20,7 +20,7 @@ T = TypeVar("T")
 class ControllerChannel:
     """Carries the requests of subcommands such as `exec` to a reconciler on a controller host."""
 
-    def __init__(self, link: Link, host: str, name: str | None) -> None:
+    def __init__(self, link: ControllerLink, host: str, name: str | None) -> None:
         """Look up the run called `name` on the remote `host` that manages it.  Raises
         ControlError.
         """
@@ -64,7 +64,7 @@ class HostedDashboard:
     The `dashboard` subcommand uses this class instead of `web.server.Dashboard` for remote runs.
     """
 
-    def __init__(self, link: Link, port: int, run: str | None) -> None:
+    def __init__(self, link: ControllerLink, port: int, run: str | None) -> None:
         """Listen on the local port, and start the dashboard on the controller.
 
         Raises OSError, ControlError and Broken.

@@ -1,8 +1,8 @@
-"""Lets a keeper that has run a short task stay alive as a *spare* for the next task.
+"""Lets a keeper that has run a short task stay alive for the next task.
 
 A fork of Python, with its namespaces and the pages that it copies, costs several times as much as
 a trivial task.  Only process 1 of a namespace stays, because only it knows that no process of the
-earlier task is left.  `providers/process/spares.py` decides which task it gets, or ends it.
+earlier task is left.  `providers/process/idle_keepers.py` decides which task it gets, or ends it.
 
 A keeper is not used again after an `exec`, or if its task has changed its mounts, limits, cgroup or
 scheduling.

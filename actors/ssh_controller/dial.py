@@ -22,17 +22,17 @@ import msgspec
 
 from cluster_reconciler.actors.control.errors import NoAnswer
 from cluster_reconciler.actors.control.run_dir.controlled import Controlled, controlled_runs
-from cluster_reconciler.actors.controller import login_nodes
-from cluster_reconciler.actors.controller.link import Broken, Link, in_background
-from cluster_reconciler.actors.controller.login import (
+from cluster_reconciler.actors.ssh_controller import login_nodes
+from cluster_reconciler.actors.ssh_controller.link import Broken, ControllerLink, in_background
+from cluster_reconciler.actors.ssh_controller.login import (
     COMMAND,
     last_login,
     login_file,
     repeated,
     started,
 )
-from cluster_reconciler.actors.controller.release_files import own_files
-from cluster_reconciler.actors.controller.requests import MARK
+from cluster_reconciler.actors.ssh_controller.release_files import own_files
+from cluster_reconciler.actors.ssh_controller.requests import MARK
 from cluster_reconciler.executors.node.trust import make_private
 
 QUICK_S, ANSWER_S = 10.0, 60.0
@@ -87,7 +87,7 @@ def _script(run: Controlled) -> bytes:
 
 
 @contextmanager
-def connected(run: Controlled, inform: Callable[[str], None]) -> Iterator[Link]:
+def connected(run: Controlled, inform: Callable[[str], None]) -> Iterator[ControllerLink]:
     """Connect to the run's controller host, install this version of the program there if needed,
     and yield the connection.
 
@@ -118,7 +118,9 @@ def connected(run: Controlled, inform: Callable[[str], None]) -> Iterator[Link]:
                         f"the login node {name} cannot be reached through {run.host}, so another "
                         f"answers; if {name} is up, make `ssh {name}` work there without a prompt"
                     )
-            link = Link(peer.fileno(), peer.fileno(), is_host=False, broken=partial(_hang_up, peer))
+            link = ControllerLink(
+                peer.fileno(), peer.fileno(), is_host=False, broken=partial(_hang_up, peer)
+            )
             link.host_id = host_id
             opened.callback(link.reader.join)
             opened.callback(_hang_up, peer)
@@ -294,10 +296,10 @@ def _through_transport(run: Controlled, opened: ExitStack) -> socket.socket:
 def _install(run: Controlled, peer: socket.socket, inform: Callable[[str], None]) -> None:
     from tempfile import TemporaryDirectory
 
-    from cluster_reconciler.actors.controller import installer, package, trees
+    from cluster_reconciler.actors.ssh_controller import installer, package, trees
     from cluster_reconciler.executors import synced
     from cluster_reconciler.executors.node.trees.listing import BadStream
-    from cluster_reconciler.executors.node.trees.stream import Reader
+    from cluster_reconciler.executors.node.trees.stream import SectionReader
     from cluster_reconciler.executors.providers.common.keeper_program import program_with_trees
 
     inform(f"installing this release on the controller {run.host}")
@@ -308,7 +310,7 @@ def _install(run: Controlled, peer: socket.socket, inform: Callable[[str], None]
         with TemporaryDirectory(prefix="cluster-reconciler-") as scratch:
             tree = package.release_tree(run.extras, run.plug_ins, facts, scratch, inform)
             peer.settimeout(5 * ANSWER_S)
-            reader = Reader(iter(partial(peer.recv, 2**16), b""))
+            reader = SectionReader(iter(partial(peer.recv, 2**16), b""))
             error = trees.send_tree(tree, reader, peer.sendall)
     except (ConnectionError, TimeoutError, BadStream):
         raise Broken from None

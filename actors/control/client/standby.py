@@ -1,8 +1,8 @@
-"""Forks a spare process that can become a background reconciler without importing anything twice.
+"""Forks a standby process that can become a background reconciler without importing anything twice.
 
 The fork comes before the command has loaded a shape file, taken a lock or started a thread.  So the
-spare is like a new program that has done its imports.  It waits for the options that `Launch` would
-give to a new program, and exits if none come.  `ps` shows it with its parent's command line.
+standby is like a new program that has done its imports.  It waits for the options that `Launch`
+would give to a new program, and exits if none come.  `ps` shows it with its parent's command line.
 """
 
 import json
@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 
-class Spare(NamedTuple):
+class Standby(NamedTuple):
     """Holds a forked process that waits for its options, and the socket that leads to it."""
 
     pid: int
@@ -31,13 +31,13 @@ class Spare(NamedTuple):
             os.waitpid(self.pid, 0)
 
 
-_WAITING: list[Spare] = []
+_WAITING: list[Standby] = []
 
 
 def fork() -> tuple[int, list[str]] | None:
-    """Fork a spare process if that is safe, and return None.
+    """Fork a standby process if that is safe, and return None.
 
-    In the spare itself, return once it is needed, with the descriptor on which it must report its
+    In the standby itself, return once it is needed, with the descriptor on which it must report its
     start, and with its options.
     """
     try:
@@ -56,20 +56,20 @@ def fork() -> tuple[int, list[str]] | None:
             ours.close()
             return None
         if pid:
-            _WAITING.append(Spare(pid, ours))
+            _WAITING.append(Standby(pid, ours))
             return None
         ours.close()
         arguments = _await_arguments(theirs)
         return theirs.detach(), arguments
 
 
-def take() -> Spare | None:
-    """Return the spare process if there is one.  The caller must close its socket, and reap it."""
+def take() -> Standby | None:
+    """Return the standby process, if any.  The caller must close its socket, and reap it."""
     return _WAITING.pop() if _WAITING else None
 
 
 def dismiss() -> None:
-    """End the spare process, unless it has been taken."""
+    """End the standby process, unless it has been taken."""
     if unused := take():
         unused.channel.close()
         unused.wait()
@@ -96,7 +96,7 @@ def _await_arguments(channel: socket.socket) -> list[str]:
         _detach()
         with channel.makefile("rb") as lines:
             arguments: list[str] = json.loads(lines.readline())
-    except BaseException:  # noqa: BLE001 - the spare must never go on with its parent's command
+    except BaseException:  # noqa: BLE001 - the standby must never go on with its parent's command
         os._exit(0)
     return arguments
 

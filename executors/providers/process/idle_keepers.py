@@ -1,4 +1,4 @@
-"""Keepers that wait for another task; see `executors/node/keeper/spare.py`."""
+"""Keepers that wait for another task; see `executors/node/keeper/next_task.py`."""
 
 import os
 import resource
@@ -12,26 +12,26 @@ from cluster_reconciler.executors.providers.process.kept import START_FILE
 from cluster_reconciler.executors.providers.process.spawning import KeeperProcess
 
 WAIT_SECONDS = 1.0
-SPARES_MAX, FILES_FOR_ONE = 64, 128
-"""The limits on idle supervisor processes that wait for reuse: at most `SPARES_MAX`, and at most
+IDLE_MAX, FILES_FOR_ONE = 64, 128
+"""The limits on idle supervisor processes that wait for reuse: at most `IDLE_MAX`, and at most
 the limit on open files divided by `FILES_FOR_ONE`, since each keeps descriptors open.
 """
 
 
-class _Spare(Struct, frozen=True, eq=False):
+class _IdleKeeper(Struct, frozen=True, eq=False):
     keeper: KeeperProcess
     kind: Hashable
     directory: str
     since: float
 
 
-class Spares:
+class IdleKeepers:
     """A thread-safe pool of idle supervisor processes (keepers) that can be reused for further
     tasks.
     """
 
     def __init__(self) -> None:
-        self._waiting: list[_Spare] = []
+        self._waiting: list[_IdleKeeper] = []
         self._lock = threading.Lock()
 
     def __bool__(self) -> bool:
@@ -40,7 +40,7 @@ class Spares:
     def has_room(self) -> bool:
         """Return whether the pool has room for another idle supervisor process."""
         files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-        return len(self._waiting) < min(SPARES_MAX, files // FILES_FOR_ONE)
+        return len(self._waiting) < min(IDLE_MAX, files // FILES_FOR_ONE)
 
     def add(self, keeper: KeeperProcess, kind: Hashable, directory: str) -> None:
         """Keep the idle supervisor process `keeper` for reuse by a later task.
@@ -49,7 +49,7 @@ class Spares:
         where its last task ran.
         """
         with self._lock:
-            self._waiting.append(_Spare(keeper, kind, directory, monotonic()))
+            self._waiting.append(_IdleKeeper(keeper, kind, directory, monotonic()))
 
     def take(self, kind: Hashable) -> KeeperProcess | None:
         """Take an idle supervisor process for reuse.  `kind` is a key for the settings that it must
@@ -58,24 +58,24 @@ class Spares:
         A process is not available until its previous task's `start.json` is deleted.  That file has
         its pid, so a restarted reconciler could kill it while cleaning up the old task.
         """
-        for spare in tuple(self._waiting):
-            is_free = spare.kind == kind and not os.path.lexists(f"{spare.directory}/{START_FILE}")
-            if is_free and self._remove(spare):
-                if spare.keeper.process.poll() is None:
-                    return spare.keeper
-                spare.keeper.discard()
+        for idle in tuple(self._waiting):
+            is_free = idle.kind == kind and not os.path.lexists(f"{idle.directory}/{START_FILE}")
+            if is_free and self._remove(idle):
+                if idle.keeper.process.poll() is None:
+                    return idle.keeper
+                idle.keeper.discard()
         return None
 
     def end(self, *, ends_all: bool = False) -> None:
         """Stop the pool's processes that have been idle for `WAIT_SECONDS`, or all of them with
         `ends_all`.
         """
-        for spare in tuple(self._waiting):
-            if (ends_all or monotonic() - spare.since >= WAIT_SECONDS) and self._remove(spare):
-                spare.keeper.discard()
+        for idle in tuple(self._waiting):
+            if (ends_all or monotonic() - idle.since >= WAIT_SECONDS) and self._remove(idle):
+                idle.keeper.discard()
 
-    def _remove(self, spare: _Spare) -> bool:
+    def _remove(self, idle: _IdleKeeper) -> bool:
         with self._lock:
-            if is_there := spare in self._waiting:
-                self._waiting.remove(spare)
+            if is_there := idle in self._waiting:
+                self._waiting.remove(idle)
             return is_there

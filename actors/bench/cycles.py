@@ -1,4 +1,4 @@
-"""Measure the decider alone, without a driver or messages: its passes and its memory."""
+"""Measure the decider alone, without a driver or messages: its cycles and its memory."""
 
 import sys
 from collections import deque
@@ -12,7 +12,7 @@ from types import FunctionType, MethodType, ModuleType
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.bench.loop import Ready
+from cluster_reconciler.actors.bench.loop import ReadyCluster
 from cluster_reconciler.actors.bench.replies import POLICY
 from cluster_reconciler.actors.bench.stopwatch import quiet, spread, took
 from cluster_reconciler.decider import (
@@ -27,10 +27,10 @@ from cluster_reconciler.messages import LogicalNodeId, NodeLost
 _NO_VALUES = (type, Enum, FunctionType, MethodType, ModuleType)
 
 
-def pass_cost(ready: Ready, *, turns: int, planned: int) -> dict[str, float]:
+def cycle_cost(ready: ReadyCluster, *, turns: int, planned: int) -> dict[str, float]:
     """Benchmark the planner on `ready`, a cluster whose nodes are all running.
 
-    Return these times in microseconds, and the ratio of a full pass to each of the other two:
+    Return these times in microseconds, and the ratio of a full cycle to each of the other two:
 
     - `full_pass`: planning for the whole cluster, per node.
     - `bare_walk`: a plain loop over the cluster, per node, as a baseline.
@@ -73,7 +73,7 @@ def pass_cost(ready: Ready, *, turns: int, planned: int) -> dict[str, float]:
 def bare_walk(state: ClusterState, wanted: Iterable[LogicalNodeId]) -> int:
     """Look up each wanted node, and return how many have no operation pending.
 
-    This is the benchmark's baseline: the least work that a reconcile pass over all nodes must do.
+    This is the benchmark's baseline: the least work that a planning cycle over all nodes must do.
     """
     nodes = state.nodes
     idle = 0
@@ -86,7 +86,7 @@ def bare_walk(state: ClusterState, wanted: Iterable[LogicalNodeId]) -> int:
 def _after_loss(
     planner: IncrementalReconciler,
     state: ClusterState,
-    ready: Ready,
+    ready: ReadyCluster,
     now: datetime,
     node_id: LogicalNodeId,
 ) -> float:
@@ -108,7 +108,7 @@ def _after_loss(
     return time
 
 
-def memory_cost(ready: Ready) -> dict[str, float]:
+def memory_cost(ready: ReadyCluster) -> dict[str, float]:
     """Return the memory used by the desired shape, the cluster state and the planner, each in bytes
     per node.
 

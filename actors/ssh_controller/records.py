@@ -11,18 +11,18 @@ from functools import partial
 from pathlib import Path
 
 from cluster_reconciler.actors.control.errors import ControlError
-from cluster_reconciler.actors.controller import requests
-from cluster_reconciler.actors.controller.link import Broken, Link, Stream
-from cluster_reconciler.actors.controller.trees import write_blocks
 from cluster_reconciler.actors.records.format import is_inside
+from cluster_reconciler.actors.ssh_controller import requests
+from cluster_reconciler.actors.ssh_controller.link import Broken, ControllerLink, LinkStream
+from cluster_reconciler.actors.ssh_controller.trees import write_blocks
 from cluster_reconciler.executors.node.trees.listing import PIECE_BYTES, BadStream
-from cluster_reconciler.executors.node.trees.stream import Reader, section
+from cluster_reconciler.executors.node.trees.stream import SectionReader, section
 from cluster_reconciler.executors.origins import RESULTS
 from cluster_reconciler.executors.synced import sync_files
 
 
 def send_records(
-    home: str, known: dict[str, int], stream: Stream, left_out: tuple[str, ...] = ()
+    home: str, known: dict[str, int], stream: LinkStream, left_out: tuple[str, ...] = ()
 ) -> None:
     """Send the files in `home/.results/` that are new or have grown.
 
@@ -32,13 +32,13 @@ def send_records(
     folder = f"{home}/{RESULTS}"
     grown = (name for name, size in _sizes_in(folder) if size > known.get(name, 0))
     names = [name for name in grown if not name.startswith(left_out)]
-    requests.send(stream, requests.Reply(names))
+    requests.send(stream, requests.HostReply(names))
     for name in names:
         with open(f"{folder}/{name}", "rb") as file:
             write_blocks(section(iter(partial(file.read, PIECE_BYTES), b"")), stream.write)
 
 
-def download_records(link: Link, home: str, project: str = "") -> str:
+def download_records(link: ControllerLink, home: str, project: str = "") -> str:
     """Download new job records from the remote host into the outputs folder `home`.
 
     `project` is for a run without outputs.  Return an error message, or "" on success.
@@ -53,7 +53,9 @@ def download_records(link: Link, home: str, project: str = "") -> str:
     return ""
 
 
-def upload_records(link: Link, request: requests.TakeRecords, other_starts: Iterable[str]) -> None:
+def upload_records(
+    link: ControllerLink, request: requests.TakeRecords, other_starts: Iterable[str]
+) -> None:
     """Upload the job records in the folder `request.home` that the controller host lacks.
 
     `other_starts` has the ids of unrelated runs, whose records and logs are skipped.
@@ -67,19 +69,19 @@ def upload_records(link: Link, request: requests.TakeRecords, other_starts: Iter
         requests.reply_in(stream, type(None))
 
 
-def take_records(home: str, stream: Stream) -> None:
+def take_records(home: str, stream: LinkStream) -> None:
     """Receive the laptop's new records into the controller's folder `home`."""
     folder = f"{home}/{RESULTS}"
-    requests.send(stream, requests.Reply(dict(_sizes_in(folder))))
+    requests.send(stream, requests.HostReply(dict(_sizes_in(folder))))
     _receive(folder, stream)
-    requests.send(stream, requests.Reply())
+    requests.send(stream, requests.HostReply())
 
 
-def _receive(folder: str, stream: Stream) -> None:
+def _receive(folder: str, stream: LinkStream) -> None:
     names = requests.reply_in(stream, list[str])
     if not all(name and is_inside(name) for name in names):
         raise ControlError("the sender names a file outside that folder")
-    reader = Reader(stream.pieces())
+    reader = SectionReader(stream.pieces())
     _write((Path(folder, name), reader.section()) for name in names)
 
 

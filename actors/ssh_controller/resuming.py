@@ -16,14 +16,14 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
 from cluster_reconciler.actors.control.run_dir.controlled import Controlled
 from cluster_reconciler.actors.control.run_dir.intake import take_in
-from cluster_reconciler.actors.controller import outputs, requests
-from cluster_reconciler.actors.controller.link import Broken, Link, Stream
-from cluster_reconciler.actors.controller.records import upload_records
-from cluster_reconciler.actors.controller.requests import Result
 from cluster_reconciler.actors.records.details import origin_of
 from cluster_reconciler.actors.records.homes import state_home
 from cluster_reconciler.actors.records.reader import Records, read, with_each_checkpoint
 from cluster_reconciler.actors.resume.history import standing_in
+from cluster_reconciler.actors.ssh_controller import outputs, requests
+from cluster_reconciler.actors.ssh_controller.link import Broken, ControllerLink, LinkStream
+from cluster_reconciler.actors.ssh_controller.records import upload_records
+from cluster_reconciler.actors.ssh_controller.requests import OutputFolder
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.node.trees.listing import BadStream
 
@@ -31,7 +31,7 @@ _LAST = b"the reply follows"
 """The message that ends the controller's part of a transfer."""
 
 
-def upload_results(link: Link, run: Controlled, inform: Callable[[str], None]) -> None:
+def upload_results(link: ControllerLink, run: Controlled, inform: Callable[[str], None]) -> None:
     """Upload the records and folders that the controller lacks.  Raises RequestRefused."""
     project = os.path.dirname(run.file) or run.directory
     take_in(project)
@@ -71,7 +71,9 @@ def lacking(run: str, homes: Iterable[str]) -> tuple[list[str], list[str]]:
     )
 
 
-def _folders_of(records: Records, of_outputs: set[str], of_saves: set[str]) -> Iterator[Result]:
+def _folders_of(
+    records: Records, of_outputs: set[str], of_saves: set[str]
+) -> Iterator[OutputFolder]:
     """Yield the folders to upload: the outputs of the job records whose ids are in `of_outputs`,
     and the copies of checkpoints that `of_saves` names as `ID/FOLDER`.
     """
@@ -87,10 +89,10 @@ def _folders_of(records: Records, of_outputs: set[str], of_saves: set[str]) -> I
                 origin = origins.read(folder) or replace(
                     origin_of(job, start), ids=(key or job.id,)
                 )
-                yield Result(folder, origin.ids[0], msgspec.to_builtins(origin))
+                yield OutputFolder(folder, origin.ids[0], msgspec.to_builtins(origin))
 
 
-def _upload_all(link: Link, results: Iterable[Result]) -> None:
+def _upload_all(link: ControllerLink, results: Iterable[OutputFolder]) -> None:
     with ThreadPoolExecutor(outputs.AT_ONCE) as threads:
         try:
             list(threads.map(partial(_upload, link), results))
@@ -100,7 +102,7 @@ def _upload_all(link: Link, results: Iterable[Result]) -> None:
             raise
 
 
-def _upload(link: Link, result: Result) -> None:
+def _upload(link: ControllerLink, result: OutputFolder) -> None:
     outputs.mark_as_home(result)  # First, since the folder may arrive although its reply does not.
     with requests.begin(link, requests.Take(result)) as stream:
         # The controller may reply at any point, with an error or because the folder is empty.
@@ -111,7 +113,7 @@ def _upload(link: Link, result: Result) -> None:
         requests.reply_in(stream, type(None))
 
 
-def take_folder(result: Result, stream: Stream) -> None:
+def take_folder(result: OutputFolder, stream: LinkStream) -> None:
     """Receive an uploaded folder of job outputs on the controller host.
 
     If a newer result is already at its path, the upload goes to `earlier/` instead.
@@ -127,4 +129,4 @@ def take_folder(result: Result, stream: Stream) -> None:
         outputs.receive_folder(result, stream)
     finally:
         stream.write(_LAST)
-    requests.send(stream, requests.Reply())
+    requests.send(stream, requests.HostReply())

@@ -16,11 +16,11 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.errors import ControlError
 from cluster_reconciler.actors.control.run_dir.controlled import Controlled, locked
-from cluster_reconciler.actors.controller import requests
-from cluster_reconciler.actors.controller.link import Broken, Link, in_background
-from cluster_reconciler.actors.controller.outputs import AT_ONCE, download_outputs
 from cluster_reconciler.actors.records.live import LABEL, Label, live_roots, read_label, remove_live
 from cluster_reconciler.actors.records.live_copy import Interrupted, LiveCopy, files_below
+from cluster_reconciler.actors.ssh_controller import requests
+from cluster_reconciler.actors.ssh_controller.link import Broken, ControllerLink, in_background
+from cluster_reconciler.actors.ssh_controller.outputs import AT_ONCE, download_outputs
 from cluster_reconciler.executors.live import AskedSource
 from cluster_reconciler.executors.node.live import listing_of, spans_of
 from cluster_reconciler.executors.origins import LIVE, names_in
@@ -51,7 +51,7 @@ def _labels_in(root: str) -> Iterator[tuple[str, Label]]:
 class LiveDownload:
     """Keeps the laptop's live files of one run up to date.  Its methods may raise Broken."""
 
-    def __init__(self, link: Link, run: Controlled) -> None:
+    def __init__(self, link: ControllerLink, run: Controlled) -> None:
         self._link, self._run = link, run
         self._host = link.host_id or run.host
         self._cancelled, self._writing = threading.Event(), threading.Lock()

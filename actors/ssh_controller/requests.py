@@ -10,7 +10,7 @@ import msgspec
 from msgspec import Struct
 
 from cluster_reconciler.actors.control import errors
-from cluster_reconciler.actors.controller.link import Link, Stream
+from cluster_reconciler.actors.ssh_controller.link import ControllerLink, LinkStream
 
 T = TypeVar("T")
 MARK = "cluster-reconciler-controller:"
@@ -153,7 +153,7 @@ class AskLive(_Request, frozen=True):
 class Take(_Request, frozen=True):
     """Tells the controller that the upload of one folder of job outputs follows."""
 
-    result: "Result"
+    result: "OutputFolder"
 
 
 class TakeRecords(_Request, frozen=True):
@@ -219,7 +219,7 @@ Request = (
 )
 
 
-class Result(Struct, frozen=True):
+class OutputFolder(Struct, frozen=True):
     """A folder of job outputs that is available for download from the controller host."""
 
     folder: str
@@ -234,7 +234,7 @@ class Found(Struct, frozen=True):
     """
 
     is_up: bool
-    results: list[Result]
+    results: list[OutputFolder]
     worked_ago: float
     """How many seconds ago the controller's latest run with a successful job ended.  This helps to
     detect results that the user has not seen yet.
@@ -252,7 +252,7 @@ class Chosen(Struct, frozen=True):
     default_provider: str = ""
 
 
-class Reply(Struct, frozen=True):
+class HostReply(Struct, frozen=True):
     """The reply to a request: either a value, or the message and class name of a ControlError."""
 
     value: Any = None
@@ -260,7 +260,7 @@ class Reply(Struct, frozen=True):
     kind: str = ""
 
 
-def send(stream: Stream, message: object) -> None:
+def send(stream: LinkStream, message: object) -> None:
     """Send the message as JSON.  Raises Broken if the stream is closed.
 
     The `json` module is used because it can also encode file names that are not UTF-8.
@@ -268,19 +268,19 @@ def send(stream: Stream, message: object) -> None:
     stream.write(json.dumps(msgspec.to_builtins(message)).encode())
 
 
-def begin(link: Link, request: Request) -> Stream:
+def begin(link: ControllerLink, request: Request) -> LinkStream:
     """Open a stream, send the request on it, and return the stream.  Raises Broken."""
     stream = link.open()
     send(stream, request)
     return stream
 
 
-def reply_in(stream: Stream, kind: type[T]) -> T:
+def reply_in(stream: LinkStream, kind: type[T]) -> T:
     """Read the next reply, and return its value as `kind`.
 
     Raises ControlError if the reply is an error, and Broken if the stream is closed.
     """
-    reply = msgspec.convert(json.loads(stream.read()), Reply)
+    reply = msgspec.convert(json.loads(stream.read()), HostReply)
     if reply.error:
         known = errors.NotUp, errors.RequestRefused, errors.NoAnswer, errors.NodeError
         by_name = {error.__name__: error for error in known}
@@ -288,7 +288,7 @@ def reply_in(stream: Stream, kind: type[T]) -> T:
     return msgspec.convert(reply.value, kind)
 
 
-def ask(link: Link, request: Request, kind: type[T]) -> T:
+def ask(link: ControllerLink, request: Request, kind: type[T]) -> T:
     """Send a request to the remote host at the other end of `link`, and return its reply as a
     `kind`.
 

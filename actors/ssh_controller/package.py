@@ -18,8 +18,8 @@ from importlib import metadata
 from importlib.util import find_spec
 
 from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.actors.controller.installer import facts
-from cluster_reconciler.actors.controller.release_files import files_in, own_files
+from cluster_reconciler.actors.ssh_controller.installer import facts
+from cluster_reconciler.actors.ssh_controller.release_files import files_in, own_files
 from cluster_reconciler.executors.node.trees.listing import Entry, Lister, Tree
 
 _OWN = "cluster-reconciler"

@@ -20,18 +20,18 @@ from msgspec import Struct
 
 from cluster_reconciler.actors.control.errors import ControlError
 from cluster_reconciler.actors.control.run_dir.controlled import Controlled, controlled_runs
-from cluster_reconciler.actors.controller import requests
-from cluster_reconciler.actors.controller.link import Link, Stream
-from cluster_reconciler.actors.controller.requests import Found, Result
-from cluster_reconciler.actors.controller.trees import write_blocks
+from cluster_reconciler.actors.ssh_controller import requests
+from cluster_reconciler.actors.ssh_controller.link import ControllerLink, LinkStream
+from cluster_reconciler.actors.ssh_controller.requests import Found, OutputFolder
+from cluster_reconciler.actors.ssh_controller.trees import write_blocks
 from cluster_reconciler.executors import copied_files, origins
 from cluster_reconciler.executors.checkpoints import COPY_NAME
 from cluster_reconciler.executors.node.keeper.logs import write_atomically
 from cluster_reconciler.executors.node.trees.delivery import CODE, brought
 from cluster_reconciler.executors.node.trees.listing import Lister, Tree, packed, unpacked
 from cluster_reconciler.executors.node.trees.stream import (
-    Progress,
-    Reader,
+    SectionReader,
+    TransferProgress,
     content,
     digests,
     naming,
@@ -134,7 +134,7 @@ def spare_results(records: str, work: str, tree: Tree, *, is_data: bool) -> None
     write_atomically(f"{records}/{CODE}.list", os.fsencode("".join(f"{path}\0" for path in kept)))
 
 
-def send_folder(folder: str, stream: Stream, replies: Iterator[bytes] | None = None) -> None:
+def send_folder(folder: str, stream: LinkStream, replies: Iterator[bytes] | None = None) -> None:
     """Send a folder of outputs to `receive_folder` at the other end of `stream`.
 
     The file list goes first, so that the receiver can request only the files that it lacks.  Raises
@@ -143,15 +143,15 @@ def send_folder(folder: str, stream: Stream, replies: Iterator[bytes] | None = N
     The receiver's messages are read from `replies`, or else from the stream.
     """
     lister = Lister(checks_ctime=False)
-    reader = Reader(replies or stream.pieces())
+    reader = SectionReader(replies or stream.pieces())
     for path in copied_files.all_in(folder):
         lister.add(path, f"{folder}/{path}", os.lstat(f"{folder}/{path}"))
     entries = lister.tree.entries
-    requests.send(stream, requests.Reply(key_of(folder)))
+    requests.send(stream, requests.HostReply(key_of(folder)))
     write_blocks(section(packed(entries)), stream.write)
     write_blocks(digests(lister.tree, wanted_in(reader.section(), entries)), stream.write)
     wanted = wanted_in(reader.section(), entries)
-    write_blocks(content(lister.tree, wanted, Progress()), stream.write)
+    write_blocks(content(lister.tree, wanted, TransferProgress()), stream.write)
 
 
 def key_of(folder: str) -> str:
@@ -163,7 +163,7 @@ def key_of(folder: str) -> str:
     return origin.ids[0] if origin else f"{about.st_ino}-{about.st_mtime_ns}"
 
 
-def look(link: Link, run: Controlled) -> Found:
+def look(link: ControllerLink, run: Controlled) -> Found:
     """Ask the controller host whether the run is active, and which output folders can be fetched.
 
     Folders that appear to be this machine's own uploads, rather than a job's outputs, are left out.
@@ -176,13 +176,13 @@ def look(link: Link, run: Controlled) -> Found:
     return msgspec.structs.replace(remote, results=results)
 
 
-def is_over(link: Link, run: Controlled) -> bool:
+def is_over(link: ControllerLink, run: Controlled) -> bool:
     """Return whether the run has ended and all its results have been downloaded."""
     remote = look(link, run)
     return not remote.is_up and all(map(_is_home, remote.results))
 
 
-def awaits_fetch(link: Link, run: Controlled) -> bool:
+def awaits_fetch(link: ControllerLink, run: Controlled) -> bool:
     """Return whether the last remote run has ended, and left successful results that this machine
     has not fetched.
 
@@ -200,11 +200,11 @@ def awaits_fetch(link: Link, run: Controlled) -> bool:
     return False
 
 
-def _is_success(result: Result) -> bool:
+def _is_success(result: OutputFolder) -> bool:
     return bool(result.origin and result.origin["exit_code"] == 0)
 
 
-def _download_marker(result: Result) -> Path:
+def _download_marker(result: OutputFolder) -> Path:
     """Return the path of the local file that marks the remote output folder `result` as downloaded.
 
     Each version of the folder has its own marker, so a partial folder is downloaded again once it
@@ -214,7 +214,7 @@ def _download_marker(result: Result) -> Path:
     return default_state_dir() / "controllers/home" / sha256(text.encode()).hexdigest()
 
 
-def _is_home(result: Result) -> bool:
+def _is_home(result: OutputFolder) -> bool:
     """Return whether the user's machine has already downloaded, or itself uploaded, these outputs.
 
     A marker file remembers that.  It lists node names, because a resumed run may copy the same
@@ -226,7 +226,7 @@ def _is_home(result: Result) -> bool:
     return False
 
 
-def mark_as_home(result: Result) -> None:
+def mark_as_home(result: OutputFolder) -> None:
     """Record that the user's machine has these outputs, so that they are not downloaded again."""
     with suppress(OSError):  # Without the marker, the next fetch just compares again.
         make_private(_download_marker(result).parent)
@@ -234,12 +234,12 @@ def mark_as_home(result: Result) -> None:
             marker.write(_node_of(result) + b"\n")
 
 
-def _node_of(result: Result) -> bytes:
+def _node_of(result: OutputFolder) -> bytes:
     return ascii(result.origin and result.origin["node"]).encode()
 
 
 def download_outputs(
-    link: Link,
+    link: ControllerLink,
     run: Controlled,
     inform: Callable[[str], None],
     *,
@@ -277,7 +277,7 @@ def download_outputs(
     return {result.folder: error for result, error in zip(wanted, errors, strict=True)}
 
 
-def _remove_older_copies(result: Result, kept: set[str]) -> None:
+def _remove_older_copies(result: OutputFolder, kept: set[str]) -> None:
     """Delete a job's local checkpoints that the newly fetched folder `result` makes obsolete.
 
     A newer checkpoint makes them obsolete, and so does the job's success.  `kept` has the ids of
@@ -297,7 +297,7 @@ def _remove_older_copies(result: Result, kept: set[str]) -> None:
     staging.remove_if_empty(home)
 
 
-def _is_gone(result: Result) -> bool:
+def _is_gone(result: OutputFolder) -> bool:
     if os.path.basename(os.path.dirname(result.folder)) == origins.EARLIER:
         return False  # An archived result may have another local name, or be deleted on purpose.
     return origins.find(result.folder, result.key) is None
@@ -306,8 +306,8 @@ def _is_gone(result: Result) -> bool:
 class _Sender(Struct):
     """Lets a download ask the remote host for the checksums of the files being downloaded."""
 
-    stream: Stream
-    reader: Reader
+    stream: LinkStream
+    reader: SectionReader
 
     def digests(self, indexes: Sequence[int]) -> Iterable[bytes]:
         write_blocks(naming(indexes), self.stream.write)
@@ -319,7 +319,7 @@ class _Sender(Struct):
         """
 
 
-def _bring(link: Link, result: Result, transfers: list[Transfer]) -> str:
+def _bring(link: ControllerLink, result: OutputFolder, transfers: list[Transfer]) -> str:
     """Fetch the output folder `result` from the controller host.  Return an error message, or "" on
     success.
 
@@ -337,7 +337,7 @@ def _bring(link: Link, result: Result, transfers: list[Transfer]) -> str:
 
 
 def receive_folder(
-    result: Result, stream: Stream, begun: Callable[[Transfer], object] = bool
+    result: OutputFolder, stream: LinkStream, begun: Callable[[Transfer], object] = bool
 ) -> None:
     """Receive a folder of outputs, and move a different result at its path to `earlier/`.
 
@@ -354,7 +354,7 @@ def receive_folder(
     begun(transfer)
 
     def receive(transfer: Transfer) -> Sequence[str]:
-        reader = Reader(stream.pieces())
+        reader = SectionReader(stream.pieces())
         entries = unpacked(reader.section())
         with transfer.listed(entries, {}, {}, sender=_Sender(stream, reader)) as receiver:
             if receiver is not None:

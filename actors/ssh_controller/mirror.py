@@ -4,16 +4,16 @@ from collections.abc import Callable
 from tempfile import TemporaryDirectory
 
 from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.actors.controller import requests
-from cluster_reconciler.actors.controller.link import Link
-from cluster_reconciler.actors.controller.project import Project
-from cluster_reconciler.actors.controller.trees import send_tree
+from cluster_reconciler.actors.ssh_controller import requests
+from cluster_reconciler.actors.ssh_controller.link import ControllerLink
+from cluster_reconciler.actors.ssh_controller.project import Project
+from cluster_reconciler.actors.ssh_controller.trees import send_tree
 from cluster_reconciler.executors.node.trees.listing import BadStream
-from cluster_reconciler.executors.node.trees.stream import Reader
+from cluster_reconciler.executors.node.trees.stream import SectionReader
 from cluster_reconciler.executors.provider import ProviderError
 
 
-def hold(link: Link, project: Project, inform: Callable[[str], None]) -> None:
+def hold(link: ControllerLink, project: Project, inform: Callable[[str], None]) -> None:
     """Lock the remote copies of the project's files, waiting if another command is using them."""
     with requests.begin(link, requests.Hold([*project.code, *project.data])) as stream:
         while path := requests.reply_in(stream, str):
@@ -21,14 +21,14 @@ def hold(link: Link, project: Project, inform: Callable[[str], None]) -> None:
             inform(f"{cause}; this one waits until that is answered or done, or for Ctrl-C")
 
 
-def upload(link: Link, project: Project) -> None:
+def upload(link: ControllerLink, project: Project) -> None:
     """Update the mirror of the project.  Raises RequestRefused and Broken."""
     run, error = project.run, ""
     try:
         with TemporaryDirectory(prefix="cluster-reconciler-") as scratch:
             for path, tree in project.trees(scratch):
                 with requests.begin(link, requests.Mirror(path, path in project.data)) as stream:
-                    if error := send_tree(tree, Reader(stream.pieces()), stream.write):
+                    if error := send_tree(tree, SectionReader(stream.pieces()), stream.write):
                         error = f"{path}: {error}"
                         break
     except (OSError, ProviderError, BadStream) as failure:
