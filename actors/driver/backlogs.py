@@ -18,6 +18,7 @@ from cluster_reconciler.decider import ClusterState, ExpandedShape, ManagedNode
 from cluster_reconciler.decider.lives.backlog import advance, with_answer
 from cluster_reconciler.decider.lives.failing_providers import (
     ProviderJudge,
+    may_be_evidence,
     with_provider_setback,
     without_setbacks_on,
 )
@@ -67,7 +68,7 @@ class Backlogs:
     def note(self, old: ManagedNode, new: ManagedNode, desired: ExpandedShape) -> None:
         """Take in a change of a node.  The driver must call this for each one."""
         judge = self._judges.get(new.record.group_id)
-        if judge is not None and is_current(new, desired):
+        if judge is not None and may_be_evidence(old, new) and is_current(new, desired):
             judge.note(old, new)
 
     def resumed(self, providers: Collection[str], state: ClusterState) -> list[ManagedNode]:

@@ -125,11 +125,11 @@ def lacks_machine(task: ManagedNode) -> bool:
     counts from its accepted order, since it costs money from then on.
     """
     life = life_of(task)
-    is_ordered = is_rental(task) or (task.bill is not None and task.bill.is_certain)
-    if is_ordered or life.result is not None:
-        return False
     has_begun = life.has_run or life.began_at is not None
-    return life.is_misplaced or not (has_begun or task.record.connection)
+    if (has_begun or task.record.connection) and not life.is_misplaced:
+        return False
+    is_ordered = is_rental(task) or (task.bill is not None and task.bill.is_certain)
+    return not is_ordered and life.result is None
 
 
 def _is_in_scheduler_queue(task: ManagedNode) -> bool:
@@ -243,12 +243,18 @@ class _Survey:
         self._idle_since = (old.idle_since or now) if is_idle else None
         self._set_aside = self._blamed({*group.provider_names} - desired.out_of_budget)
         self._states = {entry.provider: self._state_of(entry) for entry in self._entries}
-        # Only a task on another provider can show whether the job or a doubted one is at fault.
-        starting = [entry for entry in self._that_are(Availability.AT_LIMIT) if entry.is_starting()]
-        witnesses = self._that_are(Availability.OPEN) + starting
-        if any(entry.provider not in old.doubted for entry in witnesses):
+        if old.doubted and self._has_witness():
             self._set_aside |= old.doubted
             self._states = {entry.provider: self._state_of(entry) for entry in self._entries}
+
+    def _has_witness(self) -> bool:
+        """Return whether a provider that is not doubted is about to run a task.
+
+        Only that can show whether the job or a doubted provider is at fault.
+        """
+        starting = [entry for entry in self._that_are(Availability.AT_LIMIT) if entry.is_starting()]
+        witnesses = self._that_are(Availability.OPEN) + starting
+        return any(entry.provider not in self._old.doubted for entry in witnesses)
 
     def _blamed(self, usable: set[ProviderKind]) -> frozenset[ProviderKind]:
         """Return the providers that get no task because of failures.
@@ -341,9 +347,11 @@ class _Survey:
 
     def _possible_moves(self) -> Iterator[tuple[ManagedNode, datetime]]:
         """Yield the task that each entry would give up, and from when, the last entry first."""
-        targets = self._that_are(Availability.OPEN)
         has_queued_taker = self._queued and not self._is_at_limit
-        if has_queued_taker or not targets or not targets[0].places():
+        if has_queued_taker:
+            return
+        targets = self._that_are(Availability.OPEN)
+        if not targets or not targets[0].places():
             return
         vain_visits = min(target.times_left for target in targets)
         for entry in reversed(self._entries):

@@ -64,6 +64,16 @@ def edited_providers(old: ExpandedShape, new: ExpandedShape) -> set[ProviderKind
     return edited
 
 
+def may_be_evidence(old: ManagedNode, new: ManagedNode) -> bool:
+    """Return whether this change of a task may say something about its provider.  Few do."""
+    was = life_of(old)
+    now = life_of(new)
+    has_failed_before = was.returned or now.returned or now.provider_setbacks
+    if has_failed_before:
+        return True
+    return was.began_at != now.began_at or was.has_succeeded != now.has_succeeded
+
+
 def _evidence(task: ManagedNode) -> Life:
     """Return the task's life as it would be if each provider were one host."""
     life = life_of(task)
