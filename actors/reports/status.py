@@ -304,9 +304,8 @@ def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
 ) -> ClusterStatus:
     """Build the status of the cluster and its nodes from the observed `state` and `desired` shape.
 
-    `held_back` and `exhausted` are from the latest plan, and `requeue_at` is the time of the next.
-    The four mappings give each node's history.  `groups` saves counting the jobs again.  The
-    `unlisted` tasks are only counted.
+    `held_back`, `exhausted` and `requeue_at` are from the latest plan.  The four mappings give each
+    node's history.  `groups` saves counting the jobs again.  `unlisted` tasks are only counted.
     """
     listed_state, wanted = _without(unlisted, state, desired)
     shown = _shown(listed_state, wanted, desired, now)
@@ -323,9 +322,7 @@ def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
         if node_id in changes.spared:
             spec = node.record.desired
         if node_id in held_back and needs_repair(node):
-            wait = ShownWait(
-                _turn_for_repair(repairs[node.record.group_id]), requeue_at, WaitKind.TURN
-            )
+            wait = _wait_for_repair(repairs[node.record.group_id], requeue_at)
         elif order.until and node.pending is None and order.holds(node):
             wait = _wait_to_stop(order, node)
         elif desired.references and (named := awaited(node, state, desired)):
@@ -508,6 +505,10 @@ def _with_life(node: NodeStatus, lives: LifeStatuses) -> NodeStatus:
     if wait is None or (wait is NO_WAIT and node.wait_kind is WaitKind.NAMED_NODES):
         return node
     return replace(node, waits_for=wait.what, until=wait.until, wait_kind=wait.kind)
+
+
+def _wait_for_repair(repairs: int, requeue_at: datetime | None) -> ShownWait:
+    return ShownWait(_turn_for_repair(repairs), requeue_at, WaitKind.TURN)
 
 
 def _wait_for_limit(money: str | None, requeue_at: datetime | None) -> ShownWait:

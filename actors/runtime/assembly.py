@@ -220,6 +220,9 @@ class Assembly:
             for lease in takeover.remaining
         }
         self._dead = _dead_leftovers(takeover)
+        self._make_monitors(providers)
+
+    def _make_monitors(self, providers: Sequence[Provider]) -> None:
         self._lease_checks: dict[ProviderKind, LeaseCheck] = {}
         self.notices = ProviderNotices(self.clock, self._warn, self.host.happened, self.lost)
         self.hosts = HostDrain(providers, self.driver, self.state, self.actor.tell, self._warn)
