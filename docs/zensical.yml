@@ -11,7 +11,7 @@ plugins:
   # Unlike the default, this keeps a key such as max_failures one word.
   - search: { separator: '[\s\-,;:!=\[\]()"`/]+|\.(?!\d)' }
 
-# Only syntax that Git hosts render too.  Mermaid stays text, since its script needs a network.
+# Only syntax that Git hosts render too.  No Mermaid, since its script needs a network.
 markdown_extensions:
   - toc:
       permalink: true

@@ -37,6 +37,7 @@ from cluster_reconciler.actors.service.changes.file_watcher import ShapeLine
 from cluster_reconciler.actors.service.report import UpReport
 from cluster_reconciler.actors.shapes.plans import PlanReport
 from cluster_reconciler.decider import ROWS
+from cluster_reconciler.messages.facts import NodeStage
 from tests.kits.decider.decider_walk import walk
 from tests.kits.trace.trace_kit import Recording, run_verb
 from tests.project.reference_tables import TABLES, code_table
@@ -75,18 +76,23 @@ def decision_table():
 
 
 def lifecycle():
-    """Return a Mermaid diagram of all transitions between stages.
+    """Return a text diagram of all transitions between stages, in the order of a node's life.
 
     Cleanup can end an attempt at any stage. To stay readable, the diagram shows it only for
     failed attempts.
     """
-    lines = ["```mermaid", "stateDiagram-v2"]
-    for (before, after), causes in sorted(walk().stage_moves.items()):
+    order = ["[*]", *(stage.value for stage in NodeStage)]
+    moves = walk().stage_moves
+    lines = ["```text"]
+    for before, after in sorted(moves, key=lambda move: [order.index(stage) for stage in move]):
+        causes = moves[before, after]
         words = sorted({_LABELS.get(cause, cause) for cause in causes})
         if words == ["MarkDestroyed"] and before != "failed":
             continue
-        lines.append(f"    {before} --> {after}: {', '.join(words)}")
-    return "\n".join([*lines, "```"])
+        if before not in lines:
+            lines.append(before)
+        lines.append(f"  ──▶ {after}: {', '.join(words)}")
+    return "\n".join([*lines, "```"]).replace("[*]", "(no node)")
 
 
 def json_fields():
