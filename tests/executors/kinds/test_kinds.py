@@ -158,7 +158,8 @@ def test_each_group_setting_correctly_declares_whether_changing_it_replaces_node
     in_place.remove("requirements")  # Not its path counts, but the digest of its files.
     of_next = {name.removeprefix("rent_") for name in OF_THE_NEXT_MACHINE}
 
-    assert GROUP_KEYS.keys() >= {*RunNodeGroupSpec.__struct_fields__}
+    # A file gives `providers` as a list under the key `provider`.
+    assert {*RunNodeGroupSpec.__struct_fields__} - GROUP_KEYS.keys() == {"providers"}
     for key in (GROUP_KEYS | kinds.all_group_keys()).values():
         assert key.help
         is_of_nodes = key.destination[0] in LogicalNodeSpec.__struct_fields__
