@@ -126,15 +126,16 @@ class Gangs:
                 return None
             others = self._others(identity)
             if job := next(filter(None, (shared_job(member.machine) for member in others)), ""):
-                self._end_for_all(job, f"{identity.node} needs a machine")
+                self._give_up(self.holders(job), f"{identity.node} needs a machine")
                 return f"the end of its gang's Slurm job {job}, which has no host for it"
-            # Members with a job of their own keep it.
-            has_own = any(not (member.is_ending or member.has_died) for member in others)
-            if has_own:
+            # Members keep a job of their own, unless it was queued to start without the gang.
+            with_own = [member for member in others if not (member.is_ending or member.has_died)]
+            if any(member.has_had_login or not member.starts_alone for member in with_own):
                 return None
             count = self._count(identity)
             if not count or not shares_job(spec.shape, spec.boot):
                 return None
+            self._give_up(with_own, "its queued job is for another kind of group")
             return self._gather(_GangRequest(identity, spec, monotonic()), count)
 
     def _has_machine(self, identity: AttemptIdentity) -> bool:
@@ -313,7 +314,7 @@ class Gangs:
                 record.exit_code = TERMINATED
             elif self._expiry.has_succeeded(record, machine):  # An earlier process has seen that.
                 record.exit_code = 0
-        self._end_for_all(shared_job(machine), f"{identity.node} has left it")
+        self._give_up(self.holders(shared_job(machine)), f"{identity.node} has left it")
         return record
 
     def needs_cancel(self, left: QueueRecord, job: str) -> bool:
@@ -332,16 +333,16 @@ class Gangs:
                 self._staying.remove(job)
             return is_due
 
-    def _end_for_all(self, job: str, why: str) -> None:
-        """Make the nodes that share this Slurm job give up their machines, by reporting the
-        machines as lost.  `why` goes into the message.
+    def _give_up(self, members: Sequence[QueueRecord], why: str) -> None:
+        """Make these members give up their machines, by reporting the machines as lost.  `why` goes
+        into the message.
 
         Only nodes with no running command are reported, so that none of their `retries` is used up.
         Call this repeatedly, to catch the other nodes once the reconciler has stopped their
         commands.
         """
         notices = self._runner.links.notices
-        for member in self.holders(job):
+        for member in members:
             identity = member.identity
             is_idle = self._goes_on(identity) and self.demands[identity.run_id].is_idle(
                 identity.node

@@ -13,6 +13,7 @@ from tests.kits.schedulers.queued_jobs import (
     results,
     run_to_the_end,
     runs,
+    stored,
     submit,
     submit_and_leave,
     up_with,
@@ -308,6 +309,37 @@ def test_queued_slurm_jobs_are_resubmitted_when_their_group_becomes_or_stops_bei
 
     # then
     assert (up.outer.wait(DEADLINE_S), outputs(alice)) == (0, ["at" if was_gang else "at n1"] * 2)
+
+
+DELAYS_ONE_MEMBER = """
+import asyncio
+from cluster_reconciler.executors.providers.remote.batch.stored_starts import StoredStarts
+store = StoredStarts._store
+async def store_late(starts, record, awaiting, session):
+    if record.identity.attempt == 1 and awaiting.asked.boot.lifecycle.together:
+        await asyncio.Event().wait()
+    await store(starts, record, awaiting, session)
+StoredStarts._store = store_late
+"""
+
+
+@proof
+def test_a_new_gang_gets_one_slurm_job_although_a_member_is_stopped_before_it_leaves_its_own(alice):
+    # given two queued jobs
+    write(alice, f"{PLAIN}\n{HELD}")
+    up = alice.start(*up_with(DELAYS_ONE_MEMBER))
+    until(lambda: len(stored(alice)) == 2, "the starts are stored")
+    before = alice.machines()
+
+    # when they become a gang, and only one finds that its job does not fit
+    write(alice, f"{PLAIN}\n{HELD}\ntogether = true")
+    alice("apply --yes --no-wait")
+    next_job(alice, *before)
+    until(lambda: len(alice.machines()) == 1, "only the gang's job is left")
+    run_to_the_end(alice, alice.machines())
+
+    # then
+    assert (up.outer.wait(DEADLINE_S), outputs(alice)) == (0, ["at n1"] * 2)
 
 
 @proof

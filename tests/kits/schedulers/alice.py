@@ -85,9 +85,13 @@ class Alice(ExitStack):
 
     def up(self, *options):
         """Starts `up` in the foreground."""
+        return self.start(PROGRAM, "up", *options)
+
+    def start(self, *words):
+        """Start a reconciler with this command."""
         with self.log.open("a") as log:
             outer = subprocess.Popen(
-                [*self.words, PROGRAM, "up", *options], stdin=subprocess.DEVNULL, stdout=log,
+                [*self.words, *words], stdin=subprocess.DEVNULL, stdout=log,
                 stderr=log, start_new_session=True,
             )  # fmt: skip
         up = Up(self.enter_context(outer), self.cluster.until(lambda: children(outer.pid))[0])
