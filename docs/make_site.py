@@ -11,6 +11,7 @@ import shutil
 import subprocess
 import sys
 from contextlib import suppress
+from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -77,12 +78,24 @@ def code_block(source: Path) -> str:
     return f"````{source.suffix.removeprefix('.')}\n{text}\n````\n"
 
 
+def may_build_in(folder: Path) -> bool:
+    """Return whether the folder is new or empty, or holds an earlier build."""
+    if not folder.is_dir():
+        return not folder.exists()
+    names = {path.name for path in folder.iterdir()}
+    return not names or names >= {"CHANGELOG", "search.json", "site.css"}
+
+
 def main() -> None:
     """Copy the pages into a temporary folder, and run Zensical there."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--port", type=int, default=8000, help="on 127.0.0.1; default: 8000")
     parser.add_argument("--build", metavar="FOLDER", help="check the links, and write the site")
     options = parser.parse_args()
+    if options.build and not may_build_in(Path(options.build)):
+        sys.exit(f"the site could overwrite what is in {options.build}; name a new or empty folder")
+    if find_spec("zensical") is None:
+        sys.exit(f"the extra `docs` is missing; run `pip install -e '.[docs]'` in {REPOSITORY}")
     sections = navigation((DOCS / "README.md").read_text("utf-8"))
     entries = [{"Start": "README.md"}, {"Index": "docs/README.md"}, *sections]
     settings = (DOCS / "zensical.yml").read_text("utf-8")
