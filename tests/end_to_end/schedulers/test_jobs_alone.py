@@ -499,8 +499,11 @@ def test_up_command_fails_for_a_job_that_can_never_start_even_with_a_long_poll_i
 def test_up_command_fails_if_a_slurm_job_released_from_hold_exceeds_the_partitions_time_limit(
     alice,
 ):
-    # given a hold, which hides that the time is above the partition's limit
-    write(alice, f'{HELD}\ntime = "5h"\ncommand = "true"\nrestart = "never"')
+    # given a hold, which hides that the site adds a time above the partition's limit
+    sbatch = alice.own_programs / "sbatch"
+    sbatch.write_text('#!/bin/sh\nexec /usr/bin/sbatch --time=5:00:00 "$@"')
+    sbatch.chmod(0o755)
+    write(alice, f'{HELD}\ncommand = "true"\nrestart = "never"')
     up = submit(alice)
 
     # when

@@ -208,6 +208,9 @@ class Slurm(Box):
 
     def clear(self):
         """Ends all jobs, restores the hosts, lifts the limits, and empties the home."""
+        if self._failed and (queued := self.jobs("PENDING")):
+            # They would take a restored host, which would then never be idle.
+            self.admin("scancel", *queued, check=False)
         for name in [*self._failed]:
             self.restore_host(name)
         if jobs := self.jobs():
