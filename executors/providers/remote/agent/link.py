@@ -7,6 +7,7 @@ Both sides count silence as a break.  A break says nothing about the nodes: thei
 import asyncio
 import itertools
 import json
+import math
 import os
 import threading
 from collections.abc import Awaitable, Callable
@@ -269,6 +270,15 @@ class Link:
         """Try to reconnect at once if the link is down, because the outage may be over."""
         if not self.up.is_set():
             self._urged.set()
+
+    def start_over(self) -> None:
+        """Reconnect at once, and give up a try that is under way.
+
+        An `srun` that began while its job was suspended may sleep for longer than the node waits.
+        """
+        if self.machine and not self.up.is_set():
+            self._unanswered = math.ceil(PYTHON_S / PING_S)
+        self.try_now()
 
     def abandon(self, name: str) -> None:
         """Have the node directory `name` deleted as soon as the machine is reachable.  This does

@@ -136,10 +136,13 @@ class Links:
         return [link for link in self._links.values() if link.up.is_set()]
 
     async def try_now(self, link: Link | None = None) -> None:
-        """Retry the broken connection `link` now, without waiting for its backoff.  With no
-        argument, retry all broken connections.
+        """Retry the broken connection `link` now, without waiting for its backoff or its current
+        try.  With no argument, end the backoff of all broken connections.
         """
-        for target in [link] if link else self._links.values():
+        if link:
+            link.start_over()
+            return
+        for target in self._links.values():
             target.try_now()
 
     def abandon(self, link: Link, name: str, tags: Mapping[str, str]) -> None:
