@@ -46,10 +46,10 @@ class Project:
         assert code in {None, done.returncode}, said
         return said
 
-    def start(self, *words, **env):
-        """One that goes on.  Its output is in a folder of its own."""
+    def start(self, *words, patch="", **env):
+        """Start a command that goes on, after the Python in `patch`.  Its output gets a folder."""
         (own := self.folder / f"command-{len(self._commands)}").mkdir()
-        go_there = f"import os, runpy; os.chdir({str(self.folder)!r}); "
+        go_there = f"{patch}\nimport os, runpy; os.chdir({str(self.folder)!r}); "
         program = "-c", f"{go_there}runpy.run_module({MODULE[1]!r}, run_name='__main__')"
         state = str(self.folder / "state")
         self._commands.append(Command(own, *words, program=program, XDG_STATE_HOME=state, **env))

@@ -345,7 +345,9 @@ def test_a_slurm_controller_outage_restarts_no_node_and_new_nodes_wait(project, 
 def test_two_hundred_queued_slurm_nodes_need_at_most_two_ssh_logins(project, slurm):
     project.write(f"count = 200\nsbatch = '--hold'\n{SERVICE}", project.through_login())
     logins = (slurm.folder / "sshd.log").read_text().count("Accepted")
-    up = project.start("up")
+    # On a slow machine, the idle login for the shared disk would end and be made again.
+    module = "cluster_reconciler.executors.providers.remote.machines.shared_disk"
+    up = project.start("up", patch=f"import {module} as disk; disk.LINK_IDLE_S = 3600")
     project.until_waiting("scontrol release")
 
     up.send(signal.SIGINT)
