@@ -664,9 +664,7 @@ def _wait(
             text, own_limit = wait_to_start(node, now, retry)
             has_limit = start_allowance(node) != IN_QUEUE  # That deadline only stands for "never".
             return ShownWait(text, own_limit or (until if has_limit else None))
-        # A retry that is due still waits for the next cycle.  A gap here would hide that the node
-        # is refused a machine, and a status that is stored in that moment may stand for minutes.
-        case "backoff" | "create" | "look up" | "start" if node.retry.next_effect_at is not None:
+        case "backoff":
             if is_suspected_gone(node):
                 return ShownWait(f"the next try of {_LOOK_FOR_MISSING}", until, WaitKind.POLL)
             probing = node.progress is not None and node.progress.wait is ProgressWait.ENDPOINT

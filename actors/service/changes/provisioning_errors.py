@@ -88,7 +88,7 @@ class ProvisioningErrors:
         As in `why_stalled()`, that holds only once the run has decided to carry on.
         """
         blocked = self._blocked(status) if self.goes_on else {}
-        asking = (n for n in status.nodes if not n.lease_id and n.wait_kind is WaitKind.POLL)
+        asking = filter(_is_asking, status.nodes)
         return {node.node for node in asking if node.node in blocked} if blocked else set()
 
     def look(self, cluster: RunningCluster, warn: Callable[[str], None]) -> None:
@@ -165,6 +165,13 @@ class ProvisioningErrors:
             if node.attempt == error.attempt or status.generation == error.generation:
                 blocked[node.node] = error
         return blocked
+
+
+def _is_asking(node: NodeStatus) -> bool:
+    """Return whether the node is requesting a machine, or is between two such requests."""
+    # From the end of its backoff until the driver's next cycle, a node has no wait.
+    is_due = node.wait_kind is None
+    return not node.lease_id and (is_due or node.wait_kind is WaitKind.POLL)
 
 
 def _seeking_in_lists(status: ClusterStatus) -> set[str]:

@@ -297,22 +297,6 @@ def test_the_status_says_what_a_node_waits_for_and_until_when():
     assert waits(c)[1][0] == "the node to join the swarm"
 
 
-@pytest.mark.parametrize("call", ["create", "start"])
-def test_a_retry_that_is_due_keeps_its_wait_until_the_driver_sends_it(call):
-    # given a call that has failed
-    c = Stepped()
-    [effect] = c.drive()
-    if call == "start":
-        [effect] = c.answer(effect, LEASED)
-    c.fail(effect, "refused")
-
-    # when the status is asked for after the backoff, but before the driver's timer has fired
-    [node] = c._driver.status(at(2)).nodes
-
-    # then
-    assert (node.waits_for, node.wait_kind) == ("the next try", m.WaitKind.POLL)
-
-
 def test_status_of_a_node_blocked_by_the_concurrency_limit_shows_the_deadline_of_the_blocking_call():
     c = Stepped(replace(shape(group(count=2)), limits={"memory": m.ProviderLimits(1)}))
     c.drive()
