@@ -6,6 +6,7 @@ remaining nodes.
 """
 
 import os
+import shlex
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
@@ -56,6 +57,7 @@ from cluster_reconciler.executors.capabilities import Capabilities, by_kind
 from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.operations.checked_provider import describe_error
+from cluster_reconciler.executors.outages import DECLARE_GONE
 from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.executors.renting import BY_ITS_TIMER
 from cluster_reconciler.messages import (
@@ -78,7 +80,7 @@ MAY_BE_FOREIGN = (
 )
 MAY_HAVE_TASKS = (
     "tasks of this run may be there, and the state file does not say which; try again when it "
-    "answers, or end them there and take the provider and its table out of the file"
+    "answers"
 )
 
 _Announced = Mapping[AttemptIdentity, tuple[LogicalNodeSpec, LeaseFacts | None]]
@@ -262,10 +264,25 @@ def _answers_with_lists(
     except StartFailed as failed:
         if not shape.groups:
             raise
-        raise StartFailed(f"{failed}\n{MAY_HAVE_TASKS}") from failed
+        way_out = "end them there and take the provider and its table out of the file"
+        raise StartFailed(f"{failed}\n{MAY_HAVE_TASKS}, or {way_out}") from failed
     if are_needed:
+        if shape.lists_providers:
+            _refuse_silent_hosts(used, shape.run_id)
         contact.await_one_for_each_group(shape, LISTING_TIMEOUT)
     return answers | contact.answers()
+
+
+def _refuse_silent_hosts(providers: Sequence[Provider], run_id: RunId) -> None:
+    """Raise StartFailed if a host does not answer, since its tasks are missing from the listing."""
+    for name, provider in by_kind(providers, lambda can: can.hosts).items():
+        ask = partial(provider.list_hosts, run_id)
+        hosts = begin_call(LISTING_TIMEOUT, f"provider {name}", "list its hosts", ask)()
+        if silent := [host.name for host in hosts if host.cause and host.state != "gone"]:
+            raise StartFailed(
+                f"provider {name} has no answer from {some_of(silent)}\n{MAY_HAVE_TASKS}, or run "
+                f"`{DECLARE_GONE} {shlex.quote(silent[0])}` to let its tasks start elsewhere"
+            )
 
 
 def _answers(

@@ -1,5 +1,6 @@
 """Jobs that list real providers of different kinds, some of which are off."""
 
+import os
 import socket
 from pathlib import Path
 
@@ -138,3 +139,27 @@ def test_a_checkpoint_travels_from_an_ssh_host_to_a_container(user, host):
         user("wait")
 
     assert Path("outputs/t-0/result").read_text() == "lab\nbox\n"
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_without_its_state_file_a_run_needs_each_host_until_it_is_declared_gone(
+    user, host, is_damaged
+):
+    job = '[groups.t]\ncommand = "sleep 300"\nrestart = "never"\n'
+    write(job, 1, lab=SSH, here='kind = "process"')
+    user("up -d")
+    await_running(user, "lab")
+    user.kill()
+    host.power_off()
+    [store] = Path(os.environ["XDG_STATE_HOME"]).rglob("store.json")
+    store.unlink()
+    if is_damaged:
+        store.write_text("{")
+
+    for start in "up -d", "up -d --resume":
+        assert "`hosts gone h0`" in user(start, 2)
+
+    user("hosts gone h0")
+    user("up -d")
+    await_running(user, "here")
+    user("down")
