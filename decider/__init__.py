@@ -6,17 +6,10 @@ A rule that is marked ‡ was checked against its alternative in a search of the
 docs/design.md.  The function `observe` hides the submodule of that name.
 """
 
+from typing import TYPE_CHECKING
+
 from cluster_reconciler.decider.convergence import is_converged
 from cluster_reconciler.decider.incremental import IncrementalReconciler
-from cluster_reconciler.decider.invariants import (
-    check_change,
-    check_converged,
-    check_dispatch,
-    check_node,
-    check_plan,
-    check_state,
-    check_step,
-)
 from cluster_reconciler.decider.life import Ending, JobResult, Life
 from cluster_reconciler.decider.node import ROWS, Row, reconcile_node, row_of
 from cluster_reconciler.decider.observe import expire, is_overdue, observe, refusal
@@ -49,6 +42,27 @@ from cluster_reconciler.decider.state import (
     RetryState,
 )
 from cluster_reconciler.messages.retry_policy import RetryPolicy
+
+if TYPE_CHECKING:
+    from cluster_reconciler.decider.invariants import (
+        check_change,
+        check_converged,
+        check_dispatch,
+        check_node,
+        check_plan,
+        check_state,
+        check_step,
+    )
+else:  # Hidden from type checkers: with a `__getattr__`, they would accept any name.
+
+    def __getattr__(name: str) -> object:
+        """Import the checks of the invariants at their first use, since few runs ask for them."""
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from cluster_reconciler.decider import invariants  # noqa: PLC0415
+
+        return getattr(invariants, name)
+
 
 __all__ = [
     "ATTEMPT_ID_MAX",

@@ -10,7 +10,6 @@ from importlib import import_module
 
 from cluster_reconciler.actors.cli import exit_codes
 from cluster_reconciler.actors.cli.arguments import Options, Verb, make_parser
-from cluster_reconciler.actors.cli.controller.route import report, verb_for
 from cluster_reconciler.actors.cli.output import Output, as_json, prepare_streams
 from cluster_reconciler.actors.cli.usage import PROGRAM, VERBS, WrongUsage
 from cluster_reconciler.actors.control.errors import RequestRefused
@@ -63,7 +62,7 @@ def main(
     output = Output(colour="--no-color" not in words)
     try:
         rerun = partial(main, exit_now=exit_now, imported=imported) if may_fork else None
-        code = _run(words, output, imported, choose or partial(verb_for, words), rerun)
+        code = _run(words, output, imported, choose or partial(_forwarding, words), rerun)
     except SystemExit:  # argparse has printed the help.
         return exit_codes.DONE
     except WrongUsage as wrong:
@@ -118,6 +117,8 @@ def _run(
     elif options.verb in {"up", "run"} and options.no_wait and not options.detach:
         parser.error("--no-wait needs -d, which keeps the run in the background")
     elif options.verb not in _WITHOUT_STATE and (refusal := _state_refusal(options)):
+        from cluster_reconciler.actors.cli.controller.route import report  # noqa: PLC0415  # slow
+
         return report(RequestRefused(refusal), options, output)
     else:
         forwarding = choose(options)
@@ -130,6 +131,14 @@ def _run(
             return _with_standby(call, run_in_fork, output)
         return call()
     return exit_codes.DONE
+
+
+def _forwarding(words: list[str], options: Options) -> Verb | None:
+    if "run" not in options and options.verb not in {"ps", "gc", "doctor", "offers"}:
+        return None  # No controller has a part in it.
+    from cluster_reconciler.actors.cli.controller.route import verb_for  # noqa: PLC0415  # slow
+
+    return verb_for(words, options)
 
 
 def _call(verb: Verb, options: Options, output: Output, imported: Callable[[], object]) -> int:

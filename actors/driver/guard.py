@@ -8,19 +8,7 @@ from collections.abc import Callable
 from datetime import datetime
 from functools import partial
 
-from cluster_reconciler.decider import (
-    ClusterState,
-    ExpandedShape,
-    ManagedNode,
-    ReconcilePlan,
-    check_change,
-    check_converged,
-    check_dispatch,
-    check_node,
-    check_plan,
-    check_state,
-)
-from cluster_reconciler.decider.invariants.state import check_correlation, check_owner
+from cluster_reconciler.decider import ClusterState, ExpandedShape, ManagedNode, ReconcilePlan
 from cluster_reconciler.messages import LogicalNodeId, NodeAttemptId, NodeObservation, PlannedEffect
 
 
@@ -42,6 +30,9 @@ class InvariantGuard:
                 "PYTHONOPTIMIZE): run it without, or do not ask for the checks "
                 "(debug_invariants, check_invariants)"
             )
+        from cluster_reconciler.decider import invariants  # noqa: PLC0415  # few runs check
+
+        self._checks = invariants
         self._live: dict[LogicalNodeId, ManagedNode] | None = None
         """The driver's own dict of nodes, kept to notice when a trace replay swaps in another."""
         self._put: dict[LogicalNodeId, ManagedNode] = {}
@@ -53,8 +44,8 @@ class InvariantGuard:
         """Raise InvariantBroken if the plan, or the state it was made from, breaks an invariant."""
         if state.nodes is not self._live:
             self._live, self._put = state.nodes, dict(state.nodes)
-        self._must_hold(check_owner, state, self._put)
-        self._must_hold(check_plan, state, desired, now, plan)
+        self._must_hold(self._checks.state.check_owner, state, self._put)
+        self._must_hold(self._checks.check_plan, state, desired, now, plan)
 
     def differs(self, text: str) -> None:
         """Raise InvariantBroken because incremental planning disagrees with a full scan of all
@@ -66,7 +57,7 @@ class InvariantGuard:
 
     def dispatch(self, state: ClusterState, effect: PlannedEffect) -> None:
         """Raise InvariantBroken if submitting this provider operation would break an invariant."""
-        self._must_hold(check_dispatch, state, effect)
+        self._must_hold(self._checks.check_dispatch, state, effect)
 
     def fold(
         self,
@@ -80,7 +71,7 @@ class InvariantGuard:
         Raises InvariantBroken if it is about any attempt or provider operation other than the
         node's current one.
         """
-        self._must_hold(check_correlation, node_id, node, attempt, observation)
+        self._must_hold(self._checks.state.check_correlation, node_id, node, attempt, observation)
 
     def change(
         self,
@@ -98,8 +89,8 @@ class InvariantGuard:
             self._put.pop(node_id, None)
         else:
             self._put[node_id] = new
-            self._must_hold(check_node, node_id, new, next_after)
-        change = partial(check_change, next_before=next_before, next_after=next_after)
+            self._must_hold(self._checks.check_node, node_id, new, next_after)
+        change = partial(self._checks.check_change, next_before=next_before, next_after=next_after)
         self._must_hold(change, node_id, old, new)
 
     def take_in(self, node_id: LogicalNodeId, node: ManagedNode) -> None:
@@ -108,8 +99,8 @@ class InvariantGuard:
 
     def rest(self, state: ClusterState, desired: ExpandedShape) -> None:
         """Raise InvariantBroken if the state after a planning cycle breaks an invariant."""
-        self._must_hold(check_state, state)
-        self._must_hold(check_converged, state, desired)
+        self._must_hold(self._checks.check_state, state)
+        self._must_hold(self._checks.check_converged, state, desired)
 
     def _must_hold(self, check: Callable[..., None], *values: object) -> None:
         try:

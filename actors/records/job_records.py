@@ -12,8 +12,8 @@ from cluster_reconciler.actors.records.details import with_folder, with_origin, 
 from cluster_reconciler.actors.records.format import StartRecord, is_inside
 from cluster_reconciler.actors.records.groups import portable_digest
 from cluster_reconciler.actors.records.homes import relative
-from cluster_reconciler.actors.records.live import NOT_FETCHED, live_files
-from cluster_reconciler.actors.records.summary import read_summary, with_summary
+from cluster_reconciler.actors.records.live import live_files
+from cluster_reconciler.actors.records.summary import NOT_FETCHED, read_summary, with_summary
 from cluster_reconciler.actors.reports.accounts import account_of, accounts_of, without_success
 from cluster_reconciler.decider import ExpandedShape, Life, ManagedNode
 from cluster_reconciler.decider.checkpoints import suspect_after

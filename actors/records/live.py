@@ -23,7 +23,6 @@ from cluster_reconciler.executors.origins import LIVE, Listing, names_in
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages.lifecycle import folder_name
 
-NOT_FETCHED = "the summary was copied while the job ran, and may lack its last numbers"
 LABEL = ".json"
 """The suffix of a folder's label."""
 PART = ".part"

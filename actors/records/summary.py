@@ -31,6 +31,7 @@ BYTES_MAX = 20_000_000
 FILES_MAX = 200
 TEXT_MAX = 200
 CLOCK_ERROR_S = 2.0
+NOT_FETCHED = "the summary was copied while the job ran, and may lack its last numbers"
 SECRET_DIGITS_MIN = 8
 
 

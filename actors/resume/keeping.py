@@ -11,8 +11,7 @@ from enum import Enum, auto
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.store.file import Stored, StoredAttempt, shared_part
-from cluster_reconciler.actors.store.first_state import RESERVED_IDS
+from cluster_reconciler.actors.store.file import RESERVED_IDS, Stored, StoredAttempt, shared_part
 from cluster_reconciler.decider import (
     END_OF_TIME,
     Ending,

@@ -7,8 +7,8 @@ from datetime import datetime, timedelta
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.driver import Driver
-from cluster_reconciler.actors.store.file import Stored, StoredAttempt, shared_part
-from cluster_reconciler.actors.store.first_state import RESERVED_IDS, FirstState
+from cluster_reconciler.actors.store.file import RESERVED_IDS, Stored, StoredAttempt, shared_part
+from cluster_reconciler.actors.store.first_state import FirstState
 from cluster_reconciler.decider import Life, ManagedNode
 from cluster_reconciler.decider.state import ATTEMPT_ID_MAX, DESTROYED, is_live, lifecycle_of
 from cluster_reconciler.messages import (

@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.driver import guard
 from cluster_reconciler.actors.store import tracker
+from cluster_reconciler.decider import invariants
 from cluster_reconciler.decider.lives import groups, pools, rules
 from tests.kits.searches import searched
 from tests.proofs.search.place import with_a_pool
@@ -83,7 +83,7 @@ def test_the_state_space_search_detects_a_bug_injected_into_machine_reuse(
     plant, name, kills, said, monkeypatch
 ):
     plant(monkeypatch.setattr)
-    monkeypatch.setattr(guard, "check_plan", lambda *_: None)
+    monkeypatch.setattr(invariants, "check_plan", lambda *_: None)
     monkeypatch.setattr(Rig, "_check_awake", lambda _: None)
 
     with pytest.raises(Broken, match=said):

@@ -1,6 +1,6 @@
 """Decides whether to forward a subcommand to a controller.
 
-Every subcommand passes through this module, so it imports little.
+Most subcommands pass through this module, so it imports little.
 """
 
 # ruff: noqa: PLC0415  # see above
@@ -26,7 +26,6 @@ from cluster_reconciler.actors.control.run_dir.projects import full_name, wherea
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.redaction.handed_over import is_controller
 
-_OF_NO_RUN = {"ps", "gc", "doctor", "offers"}
 _SUFFIXES = (".toml", ".yaml", ".yml", ".json")
 
 
@@ -35,7 +34,7 @@ def verb_for(words: list[str], options: Options) -> Verb | None:
 
     Return None if the subcommand should be executed locally.
     """
-    if is_controller() or not ("run" in options or options.verb in _OF_NO_RUN):
+    if is_controller():
         return None
     try:
         return _work(words, options, controlled_runs())

@@ -57,7 +57,6 @@ from cluster_reconciler.actors.control.run_dir.stored import (
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import ShapeError, Step
-from cluster_reconciler.messages.chosen_jobs import chosen_jobs
 from cluster_reconciler.messages.matrix import row_text
 from cluster_reconciler.messages.uncoded import is_kept_for_outputs, is_own_note
 
@@ -328,6 +327,8 @@ def cancel(options: Options, output: Output) -> int:
 
 
 def _cancel_notes(run: Run, words: list[str], status: RunStatus) -> Iterator[str]:
+    from cluster_reconciler.messages.chosen_jobs import chosen_jobs  # slow
+
     jobs, chosen = {job.node: job for job in jobs_of(status)}, []
     with suppress(ShapeError):  # An `apply` may have removed them meanwhile.
         chosen = chosen_jobs(words, {name: job.values for name, job in jobs.items()})

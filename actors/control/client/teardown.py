@@ -16,7 +16,6 @@ from cluster_reconciler.actors.control.client.launch import Launch
 from cluster_reconciler.actors.control.client.selection import hint
 from cluster_reconciler.actors.control.errors import ControlError, NoAnswer, RequestRefused
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of
-from cluster_reconciler.actors.control.run_dir.archiving import archive
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, RunRecord
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource, as_folder, saved_source
 from cluster_reconciler.actors.logs.segments import Cursor
@@ -242,6 +241,8 @@ def _forget(run: Connection) -> DownReport:
     Only that program knew how to reach the providers, so no machine can be removed.  This just
     archives the run's folder, and lists the remaining machines in the report.
     """
+    from cluster_reconciler.actors.control.run_dir.archiving import archive  # noqa: PLC0415  # slow
+
     folder = run.folder
     nodes = (node for node in StoredSource(folder).last_status().nodes if node.state != "stopped")
     left = tuple(f"{n.node} at provider {n.provider}: {n.machine or 'unknown'}" for n in nodes)

@@ -20,16 +20,14 @@ from cluster_reconciler.actors.control.run_dir.judged import Judged
 from cluster_reconciler.actors.control.run_dir.recorded import kept_logs, records_of, start_of
 from cluster_reconciler.actors.control.run_dir.results import with_accounts
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles
-from cluster_reconciler.actors.logs.scalars import Printed
 from cluster_reconciler.actors.records.groups import (
     recorded_providers,
     sources_in,
     with_former_rows,
 )
 from cluster_reconciler.actors.records.judge import FreshnessJudge, notices_of, sources_by_group
-from cluster_reconciler.actors.records.live import NOT_FETCHED
 from cluster_reconciler.actors.records.reader import RecordedStart, Records
-from cluster_reconciler.actors.records.summary import Summary, summary_of
+from cluster_reconciler.actors.records.summary import NOT_FETCHED, Summary, summary_of
 from cluster_reconciler.actors.reports.staleness import GONE
 from cluster_reconciler.actors.shapes.former_settings import specs_elsewhere, with_former
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
@@ -226,6 +224,8 @@ def judged(folder: RunFiles, status: RunStatus) -> Judged:
             view = replace(view, outputs=outputs, origin=None)  # Its label leads elsewhere.
         nodes.append(view)
         if job.printed or job.group in edited:
+            from cluster_reconciler.actors.logs.scalars import Printed  # noqa: PLC0415  # slow
+
             printed[node.node] = Printed.from_record(job, is_outdated=job.group in edited)
         if summary := _recorded_summary(job, records, in_workdir=job.group in in_workdir):
             summaries[node.node] = summary

@@ -34,8 +34,9 @@ from cluster_reconciler.actors.logs.journal import output_folder
 from cluster_reconciler.actors.logs.scalars import Printed, read_printed
 from cluster_reconciler.actors.numbers.rows import STEP_NAMES
 from cluster_reconciler.actors.numbers.series import Series
-from cluster_reconciler.actors.records.live import NOT_FETCHED, live_files
+from cluster_reconciler.actors.records.live import live_files
 from cluster_reconciler.actors.records.summary import (
+    NOT_FETCHED,
     SECRET_DIGITS_MIN,
     Summary,
     SummaryReader,

@@ -5,11 +5,8 @@ from collections.abc import Collection, Mapping
 
 from cluster_reconciler.actors.shapes.checks.addresses import judge_addresses
 from cluster_reconciler.actors.shapes.checks.controller import judge_controller
-from cluster_reconciler.actors.shapes.checks.hidden_failures import judge_hidden_failures
-from cluster_reconciler.actors.shapes.checks.imports import judge_imports
 from cluster_reconciler.actors.shapes.checks.jobs import judge_jobs
 from cluster_reconciler.actors.shapes.checks.kinds import judge_kind_keys, judge_providers
-from cluster_reconciler.actors.shapes.checks.launchers import judge_launcher
 from cluster_reconciler.actors.shapes.checks.matrix import judge_matrix
 from cluster_reconciler.actors.shapes.checks.notify import judge_notify
 from cluster_reconciler.actors.shapes.checks.ready import judge_readiness
@@ -76,14 +73,20 @@ def judge_groups(document: Document, checked: Checked) -> None:
         judge_shell(document, path, group)
         judge_matrix(document, path, group)
         if document.advises:
-            judge_hidden_failures(document, path, group)
+            from cluster_reconciler.actors.shapes.checks import hidden_failures  # noqa: PLC0415
+
+            hidden_failures.judge_hidden_failures(document, path, group)
             if group.matrix:
                 from cluster_reconciler.actors.shapes.checks import matrix_command  # noqa: PLC0415
 
                 matrix_command.judge_matrix_command(document, path, group)
-            judge_launcher(document, path, group)
+            from cluster_reconciler.actors.shapes.checks import launchers  # noqa: PLC0415
+
+            launchers.judge_launcher(document, path, group)
     if document.advises:
-        judge_imports(document, checked)
+        from cluster_reconciler.actors.shapes.checks import imports  # noqa: PLC0415
+
+        imports.judge_imports(document, checked)
     _judge_names(document, checked.texts["group_id"])
     first: dict[str, Path] = {}
     for path, name in checked.texts["group_id"].items():

@@ -18,9 +18,10 @@ __all__ = ["user"]
 
 OF_READING_SHAPES = {"actors.shapes.shape_file", "tomllib"}
 OF_JUDGING = {*OF_READING_SHAPES, "executors.made_from"}
-OF_DETACHING = {*OF_JUDGING, "actors.driver.driver", "decider", "executors.node.files"}
+OF_DETACHING = {*OF_JUDGING, "decider", "executors.node.files"}
 OF_RECONCILING = {
     *OF_DETACHING,
+    "actors.driver.driver",
     "actors.runtime.cluster",
     "actors.service.supervisor",
     "asyncio",
@@ -40,6 +41,7 @@ HEAVY = {
     "aiohttp",
     "asyncssh",
     "boto3",
+    "decider.invariants",
     "docker",
     "httpx",
     "importlib.metadata",
@@ -86,8 +88,8 @@ def check_imports(line, most, heavy=frozenset(), code=0):
         ("--help", 32, set()),
         ("up --help", 32, set()),
         ("ps", 130, set()),
-        ("validate shape.toml", 102, OF_READING_SHAPES),
-        ("validate shape.yaml", 103, {*OF_READING_SHAPES, "yaml"}),
+        ("validate shape.toml", 101, OF_READING_SHAPES),
+        ("validate shape.yaml", 101, {*OF_READING_SHAPES, "yaml"}),
     ],
 )
 def test_a_command_without_a_run_imports_only_what_it_needs(user, line, most, heavy):
@@ -101,11 +103,11 @@ def test_a_command_without_a_run_imports_only_what_it_needs(user, line, most, he
 def test_a_local_job_and_the_commands_on_its_ended_run_import_only_what_they_need(user):
     Path("cluster.toml").write_text(JOB.format("true"))
 
-    check_imports("up", 555, OF_RECONCILING)
-    check_imports("status", 215, OF_JUDGING)
-    check_imports("results", 217, OF_JUDGING)
-    check_imports("wait", 215, OF_JUDGING)
-    check_imports("logs", 137)
+    check_imports("up", 550, OF_RECONCILING)
+    check_imports("status", 211, OF_JUDGING)
+    check_imports("results", 213, OF_JUDGING)
+    check_imports("wait", 211, OF_JUDGING)
+    check_imports("logs", 136)
 
 
 @pytest.mark.process
@@ -130,10 +132,10 @@ exit(main(["status"]))
 def test_a_detached_start_and_the_commands_on_its_live_run_import_only_what_they_need(user):
     Path("cluster.toml").write_text(JOB.format("sleep 600"))
 
-    check_imports("up -d", 329, OF_DETACHING)
-    check_imports("status", 128)
-    check_imports("logs", 128)
-    check_imports("wait --timeout 0.01s", 128, code=NOT_CONVERGED)
+    check_imports("up -d", 320, OF_DETACHING)
+    check_imports("status", 127)
+    check_imports("logs", 127)
+    check_imports("wait --timeout 0.01s", 127, code=NOT_CONVERGED)
     check_imports("down", 172, {"decider"})
 
 

@@ -20,7 +20,8 @@ from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.judged import Judged
 from cluster_reconciler.actors.control.run_dir.summaries import Summaries
 from cluster_reconciler.actors.numbers import files
-from cluster_reconciler.actors.records.live import NOT_FETCHED, Label, write_label
+from cluster_reconciler.actors.records.live import Label, write_label
+from cluster_reconciler.actors.records.summary import NOT_FETCHED
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.actors.store.file import Stored, version_of
 from cluster_reconciler.executors import origins

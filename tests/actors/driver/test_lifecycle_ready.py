@@ -151,7 +151,7 @@ def test_an_outdated_planned_action_leaves_the_state_unchanged_and_queues_anothe
     before = c.state
     assert (create.operation, refusal(before, stale) is None) == (op(2, 1), False)
     plan_by(monkeypatch, lambda *_: d.ReconcilePlan((stale,), observed_generation=1))
-    monkeypatch.setattr("cluster_reconciler.actors.driver.guard.check_plan", lambda *_: None)
+    monkeypatch.setattr("cluster_reconciler.decider.invariants.check_plan", lambda *_: None)
     c.trigger()
     c.step()
     c.step()

@@ -9,7 +9,7 @@ from cluster_reconciler.actors.testing.cluster import InvariantBroken
 from cluster_reconciler.actors.testing.words import T0, Submitting, group, shape
 from tests.kits.driver.driver_kit import Stepped
 
-GUARD = "cluster_reconciler.actors.driver.guard"
+CHECKS = "cluster_reconciler.decider.invariants"
 
 
 @pytest.mark.parametrize(
@@ -22,7 +22,8 @@ def test_the_simulated_cluster_raises_on_a_broken_invariant_only_if_invariant_ch
     def finds(*_values, **_named):
         raise AssertionError("g-0: two leases")
 
-    monkeypatch.setattr(f"{GUARD}.check_{check}", finds)
+    module = f"{CHECKS}.state" if check in {"correlation", "owner"} else CHECKS
+    monkeypatch.setattr(f"{module}.check_{check}", finds)
     with pytest.raises(InvariantBroken, match="g-0: two leases"):
         Stepped().ready()
     Stepped(check_invariants=False).ready()
@@ -77,7 +78,7 @@ def test_after_a_message_about_one_node_the_simulated_cluster_checks_only_that_n
     c = Stepped(shape(group(count=50)))
     creates, checked = c.drive(), []
     monkeypatch.setattr(
-        f"{GUARD}.check_node", lambda node_id, _node, _next: checked.append(node_id)
+        f"{CHECKS}.check_node", lambda node_id, _node, _next: checked.append(node_id)
     )
     c.fail(creates[0], "sold out")
     c.step()
