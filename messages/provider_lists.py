@@ -23,12 +23,13 @@ class Supply(Enum):
     """Says what limits the number of machines that a provider gives."""
 
     GPUS = auto()
-    """It starts any number of nodes, unless they ask for GPUs."""
+    """The provider starts any number of nodes, unless they ask for GPUs, as Docker does."""
     QUEUE = auto()
-    """It is a scheduler, which accepts requests and lets them wait."""
+    """The provider is a scheduler, which queues the requests that it has no room for."""
     STARTING_QUEUE = auto()
-    """It is a scheduler whose jobs start by themselves if they are to finish unattended."""
+    """The provider is a scheduler whose queued jobs can start without a reconciler, as in Slurm."""
     OTHER = auto()
+    """The provider has another limit, such as its hosts or its offers, or none is known."""
 
 
 class ProviderFacts(Struct, frozen=True, gc=False, kw_only=True):

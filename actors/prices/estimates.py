@@ -18,7 +18,7 @@ Offers = Mapping[Key, Sequence[Offer]]
 """The machines on offer for each group at each provider, best first.  A missing key costs nothing.
 """
 PricesByGroup = dict[str, Counter[float]]
-"""For each group's name, how many machines it has at each hourly price."""
+"""Counts each group's machines by price, as {group name: {dollars per hour: machines}}."""
 
 ROUNDING = 1e-9
 _YEARS_MAX = timedelta(days=100 * 365)

@@ -31,7 +31,7 @@ _ID = re.compile(r"\w[\w-]{0,99}", re.ASCII)
 
 
 class EntryRecord(Struct, frozen=True, omit_defaults=True):
-    """Those fields of a `GroupRecord` that may differ between the providers in a job's list."""
+    """Records a job's command digest and environment on one of the providers that it lists."""
 
     command: str
     env_file: tuple[str, ...] = ()

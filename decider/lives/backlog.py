@@ -51,12 +51,12 @@ from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.group import ListedProvider
 
 ANSWER_TIME = timedelta(seconds=30)
-"""A provider that has given no machine for so long counts as full, whatever the reason."""
+"""How long a provider may take to give a machine before it counts as full."""
 REST = timedelta(seconds=30)
 """How long a provider is not asked after a task has left it.  This doubles each time."""
 REST_MAX = timedelta(minutes=8)
 IDLE_MAX = timedelta(minutes=5)
-"""How long a job stands still before it uses a provider that is only suspected."""
+"""How long a job may have no machine at all before it uses a provider in `Backlog.suspect`."""
 _DOUBLINGS_MAX = 20
 
 
@@ -78,7 +78,7 @@ def advance(
     desired: ExpandedShape,
     now: datetime,
 ) -> BacklogStep:
-    """Bring the backlog of the job `name` up to date."""
+    """Decide which providers get the next tasks of the job `name`, and which tasks move."""
     survey = _Survey(old, name, groups, observed, desired, now)
     leaving = survey.dismissed_tasks()
     if not leaving and (task := survey.task_to_move()) is not None:
@@ -165,7 +165,7 @@ def _doubled(span: timedelta, times: int) -> timedelta:
 
 
 class _Entry:
-    """One entry of the list, with the attempts that its provider holds."""
+    """Holds one provider of a job's list, with the job's tasks that run or wait there."""
 
     def __init__(
         self, listed: ListedProvider, attempts: list[ManagedNode], rest: Rest | None, now: datetime
@@ -188,21 +188,21 @@ class _Entry:
 
     @property
     def times_left(self) -> int:
-        """Return how often tasks have left in vain since a machine here was last got or freed."""
+        """Count the tasks that gave up on this provider since its number of machines changed."""
         return self.rest.times if self.rest else 0
 
     def rest_after(self, task: ManagedNode, start: datetime) -> Rest:
-        """Return the rest that the provider gets from `start` on, because `task` leaves it."""
+        """Return the pause in requests that begins at `start`, as `task` leaves this provider."""
         length = min(_doubled(REST, self.times_left), REST_MAX)
         has_queue = task.record.lease is not None
         return Rest(later(start, length), self.machines, self.times_left + 1, has_queue)
 
     def is_starting(self) -> bool:
-        """Return whether a task here has yet to begin, as on a machine that boots."""
+        """Return whether a task on this provider has yet to begin, as while its machine boots."""
         return any(is_live(task) and life_of(task).began_at is None for task in self.attempts)
 
     def places(self) -> int:
-        """Return how many more attempts the entry may hold."""
+        """Return how many more tasks may be sent to this provider now."""
         if self.parallel is None:
             return 0 if self.asking else 1
         return self.parallel - len(self.attempts)
@@ -339,14 +339,14 @@ class _Survey:
         return next((task for task, at in self._possible_moves() if at <= self._now), None)
 
     def _moves_under_way(self) -> Iterator[datetime]:
-        """Yield until when each leaving task holds up the next.  Its cleanup may hang."""
+        """Yield until when each leaving task may delay the next move, if its cleanup hangs."""
         for entry in self._entries:
             for task in entry.waiting:
                 if task.deleting_since is not None:
                     yield later(task.deleting_since, ANSWER_TIME)
 
     def _possible_moves(self) -> Iterator[tuple[ManagedNode, datetime]]:
-        """Yield the task that each entry would give up, and from when, the last entry first."""
+        """Yield a waiting task that may leave each provider, and when, the last provider first."""
         has_queued_taker = self._queued and not self._is_at_limit
         if has_queued_taker:
             return
@@ -362,7 +362,7 @@ class _Survey:
                 yield movable[-1], _refused_at(movable[-1], stay)
 
     def rests_after_move(self, task: ManagedNode) -> dict[ProviderKind, Rest]:
-        """Return the rests that keep the moving `task` from going back to where it has been."""
+        """Return the providers' pauses, which keep the moving `task` from going straight back."""
         rests = dict(self.backlog().rests)
         source = next(e for e in self._entries if e.provider == task.record.desired.provider)
         rests[source.provider] = source.rest_after(task, self._now)
@@ -376,7 +376,7 @@ class _Survey:
         return rests
 
     def moments(self) -> Iterator[datetime]:
-        """Yield the times at which one of these decisions may change."""
+        """Yield the times at which a provider's state may change, or a task may move."""
         yield from (state.until for state in self._states.values() if state.until)
         yield from (_refused_at(task) for entry in self._entries for task in entry.asking)
         yield from (at for _, at in self._possible_moves())

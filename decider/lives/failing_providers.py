@@ -28,7 +28,7 @@ from cluster_reconciler.messages.spec_changes import SpecChange, change_between
 
 
 def with_provider_setback(old: ManagedNode, new: ManagedNode) -> ManagedNode:
-    """Record against its provider a try that the task has lost between `old` and `new`."""
+    """Return `new` with a failure noted for its provider, if the task has just lost a try."""
     life = life_of(new)
     end = life.end
     if end is None or life.tries <= life_of(old).tries:
@@ -65,7 +65,7 @@ def edited_providers(old: ExpandedShape, new: ExpandedShape) -> set[ProviderKind
 
 
 def may_be_evidence(old: ManagedNode, new: ManagedNode) -> bool:
-    """Return whether this change of a task may say something about its provider.  Few do."""
+    """Return whether this change of a task may show that its provider works or is broken."""
     was = life_of(old)
     now = life_of(new)
     has_failed_before = was.returned or now.returned or now.provider_setbacks
@@ -93,13 +93,13 @@ class ProviderJudge:
         self._proven: set[str] = set()
         self._successes: list[datetime] = []
         self._failed_at: dict[LogicalNodeId, datetime] = {}
-        """When each task has failed that has only one try."""
+        """The time of failure of each task that is allowed only one try."""
         for task in tasks:
             self._note_refund(task)
             self._note_end(task)
 
     def note(self, old: ManagedNode, new: ManagedNode) -> None:
-        """Take in a change of a task."""
+        """Update the providers' failures and successes after a task has changed."""
         name = new.record.logical_node_id
         self._judge.note(name, _evidence(old), _evidence(new))
         self._judge.due.add(name)
@@ -160,11 +160,11 @@ class ProviderJudge:
         return self._blamed(self._judge.doubted())
 
     def suspect(self, wanted: Collection[LogicalNodeId]) -> frozenset[ProviderKind]:
-        """Return the providers on which a refunded try that is about to begin would be wasted."""
+        """Return the providers to avoid while a task that failed there waits to try elsewhere."""
         lives = (life for name, life in self._refunded.items() if name in wanted)
         names = (name for life in lives for name in self._judge.suspect_hosts(life))
         return frozenset(map(ProviderKind, names))
 
     def witnesses(self, provider: ProviderKind) -> Collection[LogicalNodeId]:
-        """Return the tasks for whose failures the provider is `failing`, if that is the cause."""
+        """Return the tasks whose failures make `provider` `failing`, or none if it is unusable."""
         return () if provider in self.unusable else self._judge.witnesses(provider)

@@ -51,7 +51,7 @@ class Known(Struct, frozen=True, gc=False):
 
 
 class EntryLimits(Struct, frozen=True):
-    """Holds what limits an entry of a list of providers, apart from its own `parallel`."""
+    """Holds the limits on when a job rents at one of its listed providers, and how much."""
 
     wait: timedelta
     parallel: float
@@ -79,7 +79,9 @@ class Need(Struct, frozen=True):
     waiting: tuple[str, ...]
     """The names of the group's nodes that still need a machine, now or after other jobs finish."""
     entry: EntryLimits | None = None
-    """None if the group has never had a list, or if the provider has left it."""
+    """The limits that the job's list of providers sets for this provider.  It is None if the job
+    has never had such a list, or no longer lists this provider.
+    """
 
     @property
     def key(self) -> Key:
