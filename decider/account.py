@@ -34,7 +34,7 @@ def with_costs(totals: Mapping[str, float], costs: Iterable[tuple[str, float]]) 
     return added
 
 
-class Quote(Struct, frozen=True, gc=False):
+class NextPrice(Struct, frozen=True, gc=False):
     """A provider's hourly price for the machine that a node would rent next."""
 
     price: float

@@ -49,7 +49,7 @@ class NodeProgress(Enum):
     """The node has no work left, but the reconciler has yet to stop it or remove its machine."""
 
 
-class Fate(Enum):
+class Prospect(Enum):
     """What happens to a node after the user has left."""
 
     FINISHES = auto()
@@ -73,7 +73,7 @@ class Safe(IntEnum):
 class Outlook(Struct, frozen=True, gc=False):
     """Says what happens to one node if the user leaves now, and when leaving becomes safe."""
 
-    fate: Fate
+    fate: Prospect
     safe: Safe
     loses_outputs: bool = False
 
@@ -83,16 +83,16 @@ def if_left(terms: Terms, progress: NodeProgress) -> Outlook:
     loses = terms.has_outputs and terms.machine_end is MachineEnd.VANISHES
     needs_collecting = terms.machine_end in {MachineEnd.VANISHES, MachineEnd.BILLS}
     if progress is NodeProgress.UNWANTED:
-        return Outlook(Fate.KEEPS_MACHINE, Safe.SOON, loses)
+        return Outlook(Prospect.KEEPS_MACHINE, Safe.SOON, loses)
     if progress is NodeProgress.ENDED:
-        return Outlook(Fate.FINISHES, Safe.SOON if needs_collecting else Safe.NOW, loses)
+        return Outlook(Prospect.FINISHES, Safe.SOON if needs_collecting else Safe.NOW, loses)
     is_cut = terms.is_here or terms.stops_after is not None
     once_begun = Safe.AT_END if is_cut or needs_collecting else Safe.NOW
     once_begun = once_begun if terms.is_job else Safe.NEVER
     if progress is NodeProgress.BEGUN:
-        return Outlook(Fate.STOPPED if is_cut else Fate.FINISHES, once_begun, loses)
+        return Outlook(Prospect.STOPPED if is_cut else Prospect.FINISHES, once_begun, loses)
     begins = Safe.LATER if progress is NodeProgress.IN_LINE else Safe.SOON
-    return Outlook(Fate.WAITS, max(begins, once_begun))
+    return Outlook(Prospect.WAITS, max(begins, once_begun))
 
 
 def safe_from(outlooks: Iterable[Outlook], *, ends_with_jobs: bool) -> Safe:

@@ -22,7 +22,7 @@ from typing import Protocol, Self, runtime_checkable
 
 from msgspec import Struct
 
-from cluster_reconciler.executors.node.frames import SIZE, Kind, framed, frames_of
+from cluster_reconciler.executors.node.frames import SIZE, FrameKind, framed, frames_of
 from cluster_reconciler.executors.picklable import PicklableError
 from cluster_reconciler.messages import AttemptIdentity
 
@@ -153,31 +153,31 @@ class Visit:
 
     def send(self, data: bytes) -> bool:
         """Send input to the node, and return False if the session is over."""
-        return self._send(Kind.DATA, data)
+        return self._send(FrameKind.DATA, data)
 
     def end_input(self) -> None:
         """Tell the node that no more input follows."""
-        self._send(Kind.END)
+        self._send(FrameKind.END)
 
     def resize(self, rows: int, columns: int) -> None:
         """Tell the node the new size of the client's terminal."""
-        self._send(Kind.RESIZE, SIZE.pack(rows, columns))
+        self._send(FrameKind.RESIZE, SIZE.pack(rows, columns))
 
     def signal(self, name: str) -> None:
         """Send a signal, such as "INT", to the remote command.  It is delivered only after the
         input that was sent before it.
         """
-        self._send(Kind.SIGNAL, name.encode())
+        self._send(FrameKind.SIGNAL, name.encode())
 
     def output(self) -> Iterator[tuple[bool, bytes]]:
         """Yield (is standard error, data) until the session ends, or raise VisitFailed."""
         for kind, data in frames_of(self._connection):
-            if kind in {Kind.DATA, Kind.STDERR}:
-                yield kind == Kind.STDERR, data
-            elif kind == Kind.EXIT and data:
+            if kind in {FrameKind.DATA, FrameKind.STDERR}:
+                yield kind == FrameKind.STDERR, data
+            elif kind == FrameKind.EXIT and data:
                 self.code = data[0]
                 return
-            elif kind == Kind.FAILED:
+            elif kind == FrameKind.FAILED:
                 raise VisitFailed(data.decode("utf-8", "replace"))
         raise VisitBroken(BROKEN)
 
@@ -226,7 +226,7 @@ class Visit:
             self._connection.shutdown(socket.SHUT_RDWR)  # This wakes the other threads.
         self._connection.close()
 
-    def _send(self, kind: Kind, data: bytes = b"") -> bool:
+    def _send(self, kind: FrameKind, data: bytes = b"") -> bool:
         with self._sending, suppress(OSError):
             self._connection.sendall(framed(kind, data), getattr(socket, "MSG_NOSIGNAL", 0))
             return True

@@ -22,8 +22,8 @@ from cluster_reconciler.decider.retry import deadline_after
 from cluster_reconciler.decider.state import (
     DELETING,
     DESTROYED,
+    Absence,
     ManagedNode,
-    Missing,
     has_ambiguous_start,
     may_stop_unseen,
     owes_outputs,
@@ -95,7 +95,7 @@ def fold(
     if type(observation) is CleanupUnblocked:
         return replace(node, retry=replace(node.retry, next_effect_at=None))
     if type(observation) is NodeMissing:
-        return replace(node, missing=Missing(observation.reason, now))
+        return replace(node, missing=Absence(observation.reason, now))
     if node.active_bootstrap is None and not node.record.ready:
         return _renewed(node, now, retry) if _is_copying(observation) else _keep(node, observation)
     return fold_session(_with_facts(node, now), observation, now, retry)

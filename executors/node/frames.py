@@ -21,7 +21,7 @@ LOOK_S = 0.2
 """The seconds between checks that the client of an idle `exec` session is still connected."""
 
 
-class Kind(IntEnum):
+class FrameKind(IntEnum):
     """The types of frame in an exec session.  Receivers ignore unknown types."""
 
     DATA = 0
@@ -41,7 +41,7 @@ class Kind(IntEnum):
     """Ends the session with an error message that gives the cause and what to do."""
 
 
-def framed(kind: Kind, data: bytes = b"") -> bytes:
+def framed(kind: FrameKind, data: bytes = b"") -> bytes:
     """Encode `data` as a message of type `kind` for an `exec` connection.  Long data is split into
     several messages.
     """
@@ -53,7 +53,7 @@ def failed(reason: str) -> bytes:
     """Encode the message that tells an `exec` client why its request failed.  File names that are
     not UTF-8 are escaped.
     """
-    return framed(Kind.FAILED, reason.encode("utf-8", "backslashreplace"))
+    return framed(FrameKind.FAILED, reason.encode("utf-8", "backslashreplace"))
 
 
 def frames_of(connection: socket.socket) -> Iterator[tuple[int, bytes]]:

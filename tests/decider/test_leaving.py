@@ -5,10 +5,10 @@ from datetime import timedelta
 import pytest
 
 from cluster_reconciler.decider.leaving import (
-    Fate,
     MachineEnd,
     NodeProgress,
     Outlook,
+    Prospect,
     Safe,
     Terms,
     if_left,
@@ -29,18 +29,18 @@ TERMS = {
 @pytest.mark.parametrize(
     ("terms", "progress", "outlook"),
     [
-        ("on demand", NodeProgress.IN_LINE, Outlook(Fate.WAITS, Safe.LATER)),
-        ("on demand", NodeProgress.STARTING, Outlook(Fate.WAITS, Safe.SOON)),
-        ("on demand", NodeProgress.BEGUN, Outlook(Fate.FINISHES, Safe.NOW)),
-        ("on demand", NodeProgress.ENDED, Outlook(Fate.FINISHES, Safe.NOW)),
-        ("on demand", NodeProgress.UNWANTED, Outlook(Fate.KEEPS_MACHINE, Safe.SOON)),
-        ("spot", NodeProgress.STARTING, Outlook(Fate.WAITS, Safe.AT_END)),
-        ("spot", NodeProgress.BEGUN, Outlook(Fate.FINISHES, Safe.AT_END, loses_outputs=True)),
-        ("spot", NodeProgress.ENDED, Outlook(Fate.FINISHES, Safe.SOON, loses_outputs=True)),
-        ("no timer", NodeProgress.BEGUN, Outlook(Fate.FINISHES, Safe.AT_END)),
-        ("an hour", NodeProgress.BEGUN, Outlook(Fate.STOPPED, Safe.AT_END)),
-        ("local", NodeProgress.BEGUN, Outlook(Fate.STOPPED, Safe.AT_END)),
-        ("service", NodeProgress.BEGUN, Outlook(Fate.STOPPED, Safe.NEVER)),
+        ("on demand", NodeProgress.IN_LINE, Outlook(Prospect.WAITS, Safe.LATER)),
+        ("on demand", NodeProgress.STARTING, Outlook(Prospect.WAITS, Safe.SOON)),
+        ("on demand", NodeProgress.BEGUN, Outlook(Prospect.FINISHES, Safe.NOW)),
+        ("on demand", NodeProgress.ENDED, Outlook(Prospect.FINISHES, Safe.NOW)),
+        ("on demand", NodeProgress.UNWANTED, Outlook(Prospect.KEEPS_MACHINE, Safe.SOON)),
+        ("spot", NodeProgress.STARTING, Outlook(Prospect.WAITS, Safe.AT_END)),
+        ("spot", NodeProgress.BEGUN, Outlook(Prospect.FINISHES, Safe.AT_END, loses_outputs=True)),
+        ("spot", NodeProgress.ENDED, Outlook(Prospect.FINISHES, Safe.SOON, loses_outputs=True)),
+        ("no timer", NodeProgress.BEGUN, Outlook(Prospect.FINISHES, Safe.AT_END)),
+        ("an hour", NodeProgress.BEGUN, Outlook(Prospect.STOPPED, Safe.AT_END)),
+        ("local", NodeProgress.BEGUN, Outlook(Prospect.STOPPED, Safe.AT_END)),
+        ("service", NodeProgress.BEGUN, Outlook(Prospect.STOPPED, Safe.NEVER)),
     ],
 )
 def test_a_nodes_outlook_follows_from_its_terms_and_progress(terms, progress, outlook):

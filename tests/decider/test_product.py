@@ -15,7 +15,7 @@ from cluster_reconciler.decider import (
     row_of,
 )
 from cluster_reconciler.decider.node import is_steady
-from cluster_reconciler.decider.state import Missing
+from cluster_reconciler.decider.state import Absence
 from tests.kits.decider import decider_words as w
 from tests.kits.decider.decider_walk import SHAPES, Place, moves
 from tests.kits.decider.decider_words import (
@@ -83,7 +83,7 @@ def test_the_quick_check_that_a_node_needs_no_action_agrees_with_the_full_decisi
             assert is_steady(node, desired) == (row.name == "ready")
 
 
-@pytest.mark.parametrize("missing", [None, Missing("not listed", T0)])
+@pytest.mark.parametrize("missing", [None, Absence("not listed", T0)])
 def test_the_reconcile_node_function_decides_the_same_as_the_rule_table_in_every_node_state(
     missing,
 ):

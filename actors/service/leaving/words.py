@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from cluster_reconciler.actors.control.api.costs import disks_text
 from cluster_reconciler.actors.control.api.reports import SpendView
-from cluster_reconciler.decider.leaving import Fate, MachineEnd, Outlook, Safe, Terms
+from cluster_reconciler.decider.leaving import MachineEnd, Outlook, Prospect, Safe, Terms
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.money import dollars
@@ -48,12 +48,12 @@ def fates(cases: Sequence[Case]) -> Iterator[str]:
 
 
 def _fate(terms: Terms, outlook: Outlook) -> str:
-    if outlook.fate is Fate.WAITS:
+    if outlook.fate is Prospect.WAITS:
         return "not start until you are back"
     loss = " and lose all unfetched outputs" * outlook.loses_outputs
-    if outlook.fate is Fate.KEEPS_MACHINE:
+    if outlook.fate is Prospect.KEEPS_MACHINE:
         return f"not be shut down{loss}"
-    if outlook.fate is Fate.FINISHES:
+    if outlook.fate is Prospect.FINISHES:
         return f"finish{loss or ' (without retries)'}"
     if terms.is_here or not terms.stops_after:
         return f"be stopped{loss}"

@@ -10,7 +10,7 @@ from typing import Iterator, Literal, TypedDict
 
 from cluster_reconciler.executors.node.frames import (
     LOOK_S,
-    Kind,
+    FrameKind,
     failed,
     framed,
     frames_of,
@@ -74,13 +74,13 @@ class Client:
         client disconnects.
         """
         for kind, data in self.frames:
-            if kind == Kind.END:
+            if kind == FrameKind.END:
                 return
-            if kind == Kind.DATA:
+            if kind == FrameKind.DATA:
                 yield data
         raise Ended
 
-    def send(self, kind: Kind, data: bytes) -> None:
+    def send(self, kind: FrameKind, data: bytes) -> None:
         """Send a message to the client, blocking while the socket is full.  Raises Ended if the
         client is gone or this process was told to stop.
         """

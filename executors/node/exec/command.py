@@ -27,7 +27,13 @@ from typing import Callable, NoReturn
 from cluster_reconciler.executors.node.containment import Processes
 from cluster_reconciler.executors.node.exec.client import Client, ExecOrder
 from cluster_reconciler.executors.node.exec.records import EXEC_VARIABLE, ExecLock
-from cluster_reconciler.executors.node.frames import DATA_BYTES_MAX, LOOK_S, NODE_ENDED, SIZE, Kind
+from cluster_reconciler.executors.node.frames import (
+    DATA_BYTES_MAX,
+    LOOK_S,
+    NODE_ENDED,
+    SIZE,
+    FrameKind,
+)
 from cluster_reconciler.executors.node.loop import Loop
 from cluster_reconciler.executors.node.machine import (
     LEASE_VARIABLE,
@@ -58,11 +64,14 @@ def run(order: ExecOrder, client: Client) -> int:
         master, slave = _new_terminal()
         _resize(master, order["terminal"])
         stdin = master
-        outputs = {master: Kind.DATA}
+        outputs = {master: FrameKind.DATA}
         child_streams = [slave] * 3
     else:
         (reads, stdin), (out, writes), (err, writes_errors) = os.pipe(), os.pipe(), os.pipe()
-        outputs, child_streams = {out: Kind.DATA, err: Kind.STDERR}, [reads, writes, writes_errors]
+        outputs, child_streams = (
+            {out: FrameKind.DATA, err: FrameKind.STDERR},
+            [reads, writes, writes_errors],
+        )
     reaper, exec_process = socket.socketpair()
 
     # A terminal must close with the exec process.
@@ -80,7 +89,7 @@ def run(order: ExecOrder, client: Client) -> int:
         os.waitpid(guard, 0)  # The namespace cannot end while it has a zombie.
 
     if note := order.get("note"):
-        client.send(Kind.STDERR, note.encode())
+        client.send(FrameKind.STDERR, note.encode())
     _fork(carry)
     for descriptor in {*child_streams, exec_process.detach()}:
         os.close(descriptor)
@@ -96,18 +105,18 @@ def _pass_on_input(client: Client, stdin: int, reaper: socket.socket) -> None:
     is_terminal, is_open = os.isatty(stdin), True
     for kind, data in client.frames:
         with suppress(OSError, KeyError, ValueError, struct.error):  # A command need not read.
-            if kind == Kind.DATA and is_open:
+            if kind == FrameKind.DATA and is_open:
                 rest = memoryview(data)
                 while rest:
                     rest = rest[os.write(stdin, rest) :]
-            elif kind == Kind.END and is_terminal:
+            elif kind == FrameKind.END and is_terminal:
                 os.write(stdin, END_OF_FILE)
-            elif kind == Kind.END and is_open:
+            elif kind == FrameKind.END and is_open:
                 is_open = False
                 os.close(stdin)
-            elif kind == Kind.RESIZE and is_terminal:
+            elif kind == FrameKind.RESIZE and is_terminal:
                 _resize(stdin, data)
-            elif kind == Kind.SIGNAL:
+            elif kind == FrameKind.SIGNAL:
                 reaper.send(bytes([signal.Signals[f"SIG{data.decode()}"]]))
     with suppress(OSError):
         reaper.shutdown(socket.SHUT_RDWR)
@@ -125,7 +134,7 @@ def _resize(terminal: int, size: bytes) -> None:
     fcntl.ioctl(terminal, termios.TIOCSWINSZ, struct.pack("4H", *SIZE.unpack(size), 0, 0))
 
 
-def _pass_on_output(client: Client, outputs: dict[int, Kind], reaper: socket.socket) -> None:
+def _pass_on_output(client: Client, outputs: dict[int, FrameKind], reaper: socket.socket) -> None:
     """Forward the command's output until it has exited and no more output is pending.
 
     This does not wait for the end of the streams, because background processes may keep them open

@@ -19,7 +19,7 @@ from cluster_reconciler.executors.node.exec.client import Client, Ended, ExecOrd
 from cluster_reconciler.executors.node.frames import (
     DATA_BYTES_MAX,
     NODE_ENDED,
-    Kind,
+    FrameKind,
 )
 
 CONNECT_S = 10.0
@@ -35,7 +35,7 @@ def main() -> NoReturn:
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
         try:
             order: ExecOrder = marshal.loads(b"".join(client.input()))  # noqa: S302 - from our provider
-            client.send(Kind.EXIT, bytes([_serve(order, client)]))
+            client.send(FrameKind.EXIT, bytes([_serve(order, client)]))
         except (OSError, ImportError, RuntimeError, ValueError) as error:
             client.fail(str(error))
     except Ended:
@@ -63,7 +63,7 @@ def _serve(order: ExecOrder, client: Client) -> int:
 
     def send_blocks(blocks: Iterable[bytes]) -> None:
         for block in blocks:
-            client.send(Kind.DATA, block)
+            client.send(FrameKind.DATA, block)
 
     path = in_node(order["path"], order["env"].get("HOME"))
     if order["t"] == "sync":
@@ -109,7 +109,7 @@ def _connect(port: int, client: Client) -> int:
     threading.Thread(target=pass_on_input, daemon=True).start()
     with suppress(ConnectionError):
         while client.wait_for([server.fileno()]) and (data := server.recv(DATA_BYTES_MAX)):
-            client.send(Kind.DATA, data)
+            client.send(FrameKind.DATA, data)
     return 0
 
 

@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from cluster_reconciler.executors.inside import Connect, Read, Request, Run, Sync, Write
 from cluster_reconciler.executors.node.exec.client import ExecOrder
-from cluster_reconciler.executors.node.frames import SIZE, Kind, framed
+from cluster_reconciler.executors.node.frames import SIZE, FrameKind, framed
 from cluster_reconciler.executors.node.machine import path_prelude
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.provider import ProviderError
@@ -116,4 +116,4 @@ def first_bytes(
     order = {**where, **order, "env": {"".join(name): "".join(env[name]) for name in env}}
     data = marshal.dumps(dict(order), 4)
     program = exec_program(order["t"], is_local=not order.get("is_remote"), compiled=compiled)
-    return program + framed(Kind.DATA, data) + framed(Kind.END)
+    return program + framed(FrameKind.DATA, data) + framed(FrameKind.END)

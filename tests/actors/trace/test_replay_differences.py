@@ -28,7 +28,7 @@ from cluster_reconciler.actors.trace.format import (
     TraceLine,
 )
 from cluster_reconciler.decider import ClusterState, Dispatch, ReconcilePlan
-from cluster_reconciler.decider.state import Missing
+from cluster_reconciler.decider.state import Absence
 from cluster_reconciler.messages import CreateLease, OperationId, PlannedEffect, Trigger
 from tests.kits.decider.decider_words import ready
 
@@ -187,7 +187,7 @@ def test_the_state_digest_changes_when_a_node_or_cluster_field_changes(count):
             {"ready_at": NOW},
             {"started_at": NOW + timedelta(microseconds=1)},
             {"failures_before_ready": 9},
-            {"missing": Missing("not listed", NOW)},
+            {"missing": Absence("not listed", NOW)},
             {"next_operation_sequence": 99},
             {"active_bootstrap": 99},
             {"deleting_since": NOW},

@@ -30,7 +30,7 @@ HOME = f"{home.ENTER}\ncr_answer=$HOME"
 HANG_UP = "cr_hang_up"
 UNSTAGE = 'rm -rf "$cr_stage"'
 HAS_ENDED = "cr_started && ! kill -0 $cr_pid && cr_answer=yes"
-SPARE = "cr_hang=HUP"
+OUTLIVE_CLIENT = "cr_hang=HUP"
 """Shell code that lets an `exec` command outlive its client.  When the client disconnects, the
 command then gets SIGHUP instead of SIGKILL.
 """

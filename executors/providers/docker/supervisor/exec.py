@@ -16,7 +16,7 @@ from cluster_reconciler.executors.inside import Connect, Read, Request, Run, Wri
 from cluster_reconciler.executors.node.copies import CONTENTS, PARTIAL, name_of
 from cluster_reconciler.executors.node.exec.client import Client, Ended
 from cluster_reconciler.executors.node.exec.main import not_listening
-from cluster_reconciler.executors.node.frames import NODE_ENDED, Kind
+from cluster_reconciler.executors.node.frames import NODE_ENDED, FrameKind
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.node.trees.listing import BadStream
 from cluster_reconciler.executors.node.trees.tar import TarStream
@@ -87,7 +87,7 @@ class ExecSessions:
             with ExitStack() as stack:
                 session = _ExecSession(Disk(self._engine, container), setting, client, cancelled)
                 code = session.serve(request, stack)
-            client.send(Kind.EXIT, bytes([code]))
+            client.send(FrameKind.EXIT, bytes([code]))
         except Ended:
             client.fail(NODE_ENDED)
         except ProviderError as error:
@@ -131,7 +131,7 @@ class _ExecSession:
 
     def _run(self, reaper: Reaper, run: Run) -> int:
         if note := self._setting.note:
-            self._client.send(Kind.STDERR, note.encode())
+            self._client.send(FrameKind.STDERR, note.encode())
         host_name = self._disk.container["Config"]["Hostname"]
         return reaper.run(exec_scripts.command(run, self._setting, host_name), run.terminal)
 
@@ -208,7 +208,7 @@ class _ExecSession:
                 raise ProviderError(f"the engine has sent nothing for {shown}", advice="rename it")
             while data:
                 self._go_on()
-                self._client.send(Kind.DATA, data)
+                self._client.send(FrameKind.DATA, data)
                 data = response.read(PIECE_BYTES)
 
     def _write_by_engine(

@@ -18,7 +18,7 @@ from cluster_reconciler.executors.node.frames import (
     DATA_BYTES_MAX,
     LOOK_S,
     SIZE,
-    Kind,
+    FrameKind,
     framed,
     has_left,
 )
@@ -65,7 +65,7 @@ class Exec:
             with suppress(*_LATER):
                 self._early = response.fp.read1(DATA_BYTES_MAX)  # It came with the headers.
 
-    def output(self) -> Iterator[tuple[Kind, bytes]]:
+    def output(self) -> Iterator[tuple[FrameKind, bytes]]:
         """Yield the program's output in chunks, each marked as stdout (DATA) or STDERR.
 
         While the program is silent, empty chunks are yielded so that the caller can do periodic
@@ -75,10 +75,10 @@ class Exec:
         data = self._early or self._receive()
         while data != b"":
             if data is None or self.has_terminal:
-                yield Kind.DATA, data or b""
+                yield FrameKind.DATA, data or b""
             else:
                 for stream, piece in frames.feed(data):
-                    yield Kind.DATA if stream == 1 else Kind.STDERR, piece
+                    yield FrameKind.DATA if stream == 1 else FrameKind.STDERR, piece
             data = self._receive()
 
     def write(self, data: bytes) -> None:
@@ -175,7 +175,7 @@ class Reaper:
         """Run the script `code` in the container, relaying the user's input and the script's
         output.  Return its exit code.
         """
-        job = self._start(code, exec_scripts.SPARE, has_terminal=bool(terminal))
+        job = self._start(code, exec_scripts.OUTLIVE_CLIENT, has_terminal=bool(terminal))
         if terminal:
             with suppress(ProviderError):  # It may have ended already.
                 job.resize(terminal.rows, terminal.columns)
@@ -209,7 +209,7 @@ class Reaper:
         threading.Thread(target=feed, name="exec-input", daemon=True).start()
         unsent, client = self._unsent, self._client.connection
         for kind, data in job.output():
-            if kind == Kind.STDERR and stderr is not None:
+            if kind == FrameKind.STDERR and stderr is not None:
                 stderr += data[: STDERR_BYTES_MAX - len(stderr)]
             elif data:
                 unsent += framed(kind, data)
@@ -245,11 +245,11 @@ class Reaper:
     def _pass_on_frames(self, job: Exec) -> None:
         for kind, data in self._client.frames:
             with suppress(OSError, ProviderError, Ended, struct.error):  # A command need not read.
-                if kind == Kind.DATA:
+                if kind == FrameKind.DATA:
                     job.write(data)
-                elif kind == Kind.END:
+                elif kind == FrameKind.END:
                     job.end_input()
-                elif kind == Kind.RESIZE and job.has_terminal:
+                elif kind == FrameKind.RESIZE and job.has_terminal:
                     job.resize(*SIZE.unpack(data))
-                elif kind == Kind.SIGNAL and data.isalnum():
+                elif kind == FrameKind.SIGNAL and data.isalnum():
                     self.ask(exec_scripts.signal(data.decode()))

@@ -17,7 +17,7 @@ from functools import partial
 from cluster_reconciler.executors.inside import Request, Sync
 from cluster_reconciler.executors.node.exec.client import Client, Ended, ExecOrder
 from cluster_reconciler.executors.node.exec.tunnels import PIECE_BYTES
-from cluster_reconciler.executors.node.frames import LOOK_S, Kind, has_left
+from cluster_reconciler.executors.node.frames import LOOK_S, FrameKind, has_left
 from cluster_reconciler.executors.node.trees.listing import BadStream
 from cluster_reconciler.executors.node.trees.stream import SectionReader
 from cluster_reconciler.executors.provider import ProviderError
@@ -92,7 +92,7 @@ def _relay_beside(
                 for data in turn:
                     bulk.write(data)
                 for data in reader.section():
-                    client.send(Kind.DATA, data)
+                    client.send(FrameKind.DATA, data)
                 turn = client.input()
     except (AgentFailed, BadStream) as error:
         client.fail(str(error))

@@ -22,7 +22,7 @@ from cluster_reconciler.executors.inside import Visit, VisitFailed
 from cluster_reconciler.executors.node import sync
 from cluster_reconciler.executors.node.exec import records
 from cluster_reconciler.executors.node.exec.client import Client, Ended
-from cluster_reconciler.executors.node.frames import Kind
+from cluster_reconciler.executors.node.frames import FrameKind
 from cluster_reconciler.executors.providers.process import spawning
 from cluster_reconciler.executors.providers.remote.agent import link
 from cluster_reconciler.executors.providers.remote.transport.channel import Fault, ReachPhase
@@ -220,7 +220,7 @@ def test_sigterm_during_a_send_does_not_corrupt_the_messages_to_an_exec_client(
         with Interrupted(fileno=ours.detach()) as connection:
             client = Client(connection)
             with pytest.raises(Ended):
-                client.send(Kind.DATA, b"whole")
+                client.send(FrameKind.DATA, b"whole")
             client.fail("why")
         monkeypatch.undo()
 

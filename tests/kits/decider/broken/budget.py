@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from cluster_reconciler import decider as d
 from cluster_reconciler.actors.testing.words import NO_JITTER, T0, group, shape
 from cluster_reconciler.actors.testing.world import SteppingWorld
-from cluster_reconciler.decider.account import Bill, Quote
+from cluster_reconciler.decider.account import Bill, NextPrice
 from cluster_reconciler.decider.budget import time_left
 from cluster_reconciler.decider.invariants.limits import check_account, check_bill, check_per_hour
 from cluster_reconciler.decider.transitions import fresh_node
@@ -45,7 +45,7 @@ def new_node(**fields):
 
 
 def rents_beyond_per_hour():
-    state = d.ClusterState(0, 2, {"g-0": new_node(quote=Quote(2.0, T0 + HOUR))})
+    state = d.ClusterState(0, 2, {"g-0": new_node(quote=NextPrice(2.0, T0 + HOUR))})
     limited = d.expand_shape(replace(shape(group("g", 1)), budget=Budget(per_hour=1)))
     check_per_hour(state, limited, T0, d.reconcile(state, shape(group("g", 1)), T0))
 

@@ -11,7 +11,7 @@ from cluster_reconciler.decider import (
     check_step,
 )
 from cluster_reconciler.decider.allowances import join_progress
-from cluster_reconciler.decider.state import Missing
+from cluster_reconciler.decider.state import Absence
 from tests.kits.decider import decider_words as w
 from tests.kits.decider.broken.nodes import CREATE, LOOK_UP
 from tests.kits.decider.decider_words import (
@@ -155,7 +155,7 @@ FACTS = [
     (
         "missing for",
         dispatched(w.missing()),
-        {"pending": None, "missing": Missing("again", at(9))},
+        {"pending": None, "missing": Absence("again", at(9))},
     ),
     ("a session came with the answer of", but(w.starting(), pending=None), w.bootstrapping()),
     ("its session were forgotten", deleting(w.bootstrapping()), {"bootstrap": None}),

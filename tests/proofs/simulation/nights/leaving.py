@@ -4,7 +4,7 @@ from contextlib import contextmanager
 
 from cluster_reconciler import messages as msg
 from cluster_reconciler.actors.service.leaving_answer import cases_of
-from cluster_reconciler.decider.leaving import Fate, MachineEnd, Safe, Terms
+from cluster_reconciler.decider.leaving import MachineEnd, Prospect, Safe, Terms
 from cluster_reconciler.executors.providers.remote.machines.timers import RESULT_S
 from cluster_reconciler.messages.conflicts import lifecycle_of
 from tests.proofs.simulation.nights.provider import LEFT_ALONE, LOST_AFTER_S, ORPHAN_S
@@ -50,22 +50,22 @@ def _faults(world, identity, node, outlook, before, began):
     # A machine that is gone has no record of its command.
     life, machine = _command(world, identity) or before, world.provider.machines[identity]
     away, is_there = (world.now - began).total_seconds(), identity in world.live
-    if outlook.fate is Fate.WAITS:
+    if outlook.fate is Prospect.WAITS:
         if life is not before and node.pending is None:
             yield "has started"
         if outlook.safe is Safe.NOW:
             yield "waits, although leaving was safe"
         return
-    if outlook.fate is Fate.KEEPS_MACHINE:
+    if outlook.fate is Prospect.KEEPS_MACHINE:
         return
     if life is None:
         yield from ["has never begun"] * (node.life.end is None)
         return
     # An end that was drawn when the command began may be ORPHANED too, whether or not anybody left.
     is_cut = life.end and life.end.reason == LEFT_ALONE and life.ended_at > began
-    if outlook.fate is Fate.FINISHES and is_cut and node.life.end is None:
+    if outlook.fate is Prospect.FINISHES and is_cut and node.life.end is None:
         yield "was stopped"
-    if outlook.fate is Fate.STOPPED and is_there and life.end is None and away > ORPHAN_S:
+    if outlook.fate is Prospect.STOPPED and is_there and life.end is None and away > ORPHAN_S:
         yield "still runs"
     has_outputs = life.session.boot.lifecycle.outputs
     if machine.has_timed_out and has_outputs and not outlook.loses_outputs:
