@@ -59,6 +59,19 @@ def due(user):
     return [job["node"] for job in user.json("plan --stale")["jobs"] if job["runs"]]
 
 
+def test_the_status_of_edited_code_does_not_advise_the_flag_that_a_list_refuses(user):
+    Path("code").mkdir()
+    Path("code/train.py").write_text("old")
+    write(BOTH, more="copy = 'code'")
+    user("up -d")
+    until(lambda: len(starts()) == 2)
+
+    Path("code/train.py").write_text("edited")
+
+    until(lambda: "would restart t-0" in user("status"))
+    assert "--no-restart" not in user("status")
+
+
 def test_apply_repeats_only_the_tasks_whose_settings_have_changed(user):
     start(user, "--keep")
 
