@@ -57,7 +57,7 @@ def suspect_after(node: ManagedNode, life: Life) -> Suspect:
     "machine" means the files that a try has left on the machine, "copy" the copy that the machine
     started from, and "" none.
     """
-    is_whole = type(life.fetch) is Fetched and life.fetch.integrity.was_found_whole
+    is_whole = type(life.fetch) is Fetched and life.fetch.integrity is Integrity.WHOLE
     if is_whole or life.has_succeeded or not lifecycle_of(node).checkpoints:
         return ""
     has_ended = life.end is not None and life.end.cause is not EndCause.START and not life.is_setup
@@ -82,8 +82,10 @@ def is_passed_over(node: ManagedNode, life: Life, fetched: Fetched) -> bool:
         return False
     if integrity is Integrity.TORN:
         return True
+    if integrity is Integrity.DISPUTED:  # It counts as progress, which makes it suspect.
+        return bool(life.saved_to) and not may_fall_back(node)
     can_go_back = may_fall_back(node) and suspect_after(node, life)
-    if integrity in {Integrity.UNWATCHED, Integrity.DISPUTED}:
+    if integrity is Integrity.UNWATCHED:
         return bool(life.saved_to) and not can_go_back
     has_copy = bool(life.saved_to or life.resumes)
     has_copy_of_this_machine = life.saved_to not in {"", life.resumes}

@@ -26,6 +26,7 @@ SHARING = {**KEYS, "restart_on": "new-machine"}
 GONE = NotFetched("its machine is gone")
 DOUBTED = Fetched(2, is_cut=True, may_be_whole=True)
 UNWATCHED = Fetched(2, may_be_whole=True)
+DISPUTED = Fetched(2, is_cut=False, may_be_whole=True)
 
 
 def save(world, folder, node="g-0"):
@@ -553,22 +554,24 @@ def test_a_job_without_checkpoints_may_keep_its_work_elsewhere_and_uses_no_try()
     assert "g-0" in world.running
 
 
-def test_an_unwatched_save_is_tried_before_the_copy():
+@pytest.mark.parametrize("answer", [UNWATCHED, DISPUTED])
+def test_an_unwatched_save_is_tried_before_the_copy(answer):
     world = World(job(retries=9, **KEYS))
     save(world, "/copy")
 
-    reach_wall_time(world, UNWATCHED)
+    reach_wall_time(world, answer)
     assert world.running["g-0"].life.resumes == "/results/g-0"
 
     fetches(world, DOUBTED)
     assert fail(world, 1)[1] == "/copy"
 
 
-def test_a_gang_prefers_its_copy_to_an_unwatched_save_in_doubt():
+@pytest.mark.parametrize("answer", [UNWATCHED, DISPUTED])
+def test_a_gang_prefers_its_copy_to_an_unwatched_save_in_doubt(answer):
     world = World(gang(count=2, retries=9, **SHARING))
     save(world, "/copy")
 
-    fetches(world, UNWATCHED)
+    fetches(world, answer)
 
     assert fail(world, 137)[1] == "/copy"
 
