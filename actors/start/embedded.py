@@ -40,7 +40,7 @@ from cluster_reconciler.actors.service.run_identity import folder_of
 from cluster_reconciler.actors.service.start_cluster import begin_guarded, start_cluster, store_of
 from cluster_reconciler.actors.service.stored_run import StoredRun
 from cluster_reconciler.actors.shapes.checks.controller import ONLY_BY_UP
-from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load_shape, run_id_of
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load_for_program, run_id_of
 from cluster_reconciler.actors.start import program_run
 from cluster_reconciler.actors.start.last_run import StartRequest
 from cluster_reconciler.actors.start.loop import follow_table
@@ -81,11 +81,14 @@ def from_file(
     if not isinstance(serve, bool):
         raise ValueError("serve: expected True or False; the run has the name in its file")
     start = partial(start, **options)
-    has_store = options.get("store") is not None
+    store = options.get("store")
+    has_store = store is not None
     mode = program_run.mode_of(options.get("resume", False))
     if serve and has_store:
         raise ValueError("store with serve: a served file has a store already; leave store out")
-    loaded = load_shape(path, provider=provider or remembered_provider(os.fsdecode(path)))
+    file = os.fsdecode(path)
+    store_path = "" if store is None else str(checked_store(store).path)
+    loaded = load_for_program(file, provider or remembered_provider(file), store_path)
     if loaded.controller:
         raise StartFailed(f"{loaded.file}: {ONLY_BY_UP}; use `up`, or remove `controller`")
     if why := why_not_at("", full_name(loaded.file), loaded.name):

@@ -1,6 +1,7 @@
 """Checks `inputs`, `env_file` and `requirements` against this machine's files and other keys."""
 
 import os
+import pathlib
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -81,11 +82,13 @@ def judge_inputs(document: Document, checked: Checked, *, takes_over: Callable[[
         _judge_links(document, sent)
 
 
-def judge_requirements(document: Document, checked: Checked, *, is_needed: bool) -> None:
+def judge_requirements(
+    document: Document, checked: Checked, *, is_needed: bool, store: str = ""
+) -> None:
     """Check that an environment can be built from each group's `requirements`.
 
     Unless `is_needed`, unusable files give a notice.  A takeover needs them: without their digest
-    it would restart the running jobs.
+    it would restart the running jobs.  `store` is a program's own state file, if that is known.
     """
     for path, group in checked.groups.items():
         key_path = key_path_of(document, path, "requirements")
@@ -115,7 +118,7 @@ def judge_requirements(document: Document, checked: Checked, *, is_needed: bool)
             lines = checks.checked_lines(file, variables)
         except requirements.UnusableRequirements as unusable:
             cause, remedy = printable(unusable.cause), unusable.remedy
-            if is_needed and not _may_be_in_use(file, checked):
+            if is_needed and not _may_be_in_use(file, checked, store):
                 document.conflict(key_path, cause, remedy)
             else:
                 document.caution(key_path, f"{cause}; {remedy}", LoggedNotice)
@@ -128,7 +131,7 @@ def judge_requirements(document: Document, checked: Checked, *, is_needed: bool)
             document.caution(key_path, printable(text), LoggedNotice)
 
 
-def _may_be_in_use(file: str, checked: Checked) -> bool:
+def _may_be_in_use(file: str, checked: Checked, store: str) -> bool:
     """Return whether a stored run may have these requirements, exactly as they are now.
 
     An older release has accepted them then, and a refusal would leave the run without a reconciler.
@@ -142,9 +145,16 @@ def _may_be_in_use(file: str, checked: Checked) -> bool:
         return False
     if checked.file.controller and not is_controller():
         return True  # The controller has the store, and checks the file again.
+    stores = [pathlib.Path(store)]
     with suppress(OSError, ProviderError):
-        stores = default_state_dir().glob("runs/*/store.json")
-        return any(digest.encode() in store.read_bytes() for store in stores)
+        # `Group` and `load_shape` run before a program names its store, which has a lock beside it.
+        for folder in (".", os.path.dirname(file)):
+            stores += (lock.with_suffix("") for lock in pathlib.Path(folder).glob("*.lock"))
+        stores += default_state_dir().glob("runs/*/store.json")
+    for path in stores:
+        with suppress(OSError):
+            if path.is_file() and digest.encode() in path.read_bytes():
+                return True
     return False
 
 

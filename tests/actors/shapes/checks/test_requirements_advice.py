@@ -2,13 +2,15 @@
 
 import subprocess
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 import pytest
 
-from cluster_reconciler import load_shape
+from cluster_reconciler import Cluster, Group, ShapeFileError, load_shape
 from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.shapes.shape_file import load
+from cluster_reconciler.actors.start import embedded
 from cluster_reconciler.actors.store.file import Stored
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
@@ -119,6 +121,31 @@ def test_an_outdated_lock_is_accepted_only_as_a_stored_run_has_it():
     write({store: msgspec.json.encode(Stored(shape)).decode()})
 
     assert load("cluster.toml", starts=True).loaded.shape == shape
+    assert loading({**PROJECT, "uv.lock": LOCK.replace("==1", "==3")}).faults
+
+
+def store_outdated_lock(store):
+    """Write the store of a program whose release has accepted an outdated lock."""
+    assert loading({**PROJECT, "uv.lock": LOCK.replace("==1", "==2")}).faults
+    shape = load("cluster.toml", needs_inputs=False).loaded.shape
+    write({store: msgspec.json.encode(Stored(shape)).decode(), f"{store}.lock": ""})
+    return shape
+
+
+def test_an_outdated_lock_is_accepted_as_the_given_store_has_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(embedded, "start_cluster", lambda loaded, _: Mock(shape=loaded.shape))
+    shape = store_outdated_lock(tmp_path / "run.json")
+
+    assert Cluster.from_file("cluster.toml", store=tmp_path / "run.json").shape == shape
+    with pytest.raises(ShapeFileError, match="uv lock"):
+        Cluster.from_file("cluster.toml", store=tmp_path / "new.json")
+
+
+def test_an_outdated_lock_is_accepted_as_a_store_in_the_project_has_it():
+    shape = store_outdated_lock("run.json")
+
+    assert load_shape("cluster.toml").shape == shape
+    assert Group("w", command="true", requirements="pyproject.toml")
     assert loading({**PROJECT, "uv.lock": LOCK.replace("==1", "==3")}).faults
 
 
