@@ -22,6 +22,7 @@ from msgspec import Struct
 
 from cluster_reconciler.executors import gitignore
 from cluster_reconciler.executors.node.globs import covers, is_generated, parts_of
+from cluster_reconciler.executors.origins import PROJECT_COPY
 from cluster_reconciler.executors.provider import ProviderError
 
 GIT_S = 60.0
@@ -134,11 +135,11 @@ def _of_stores(names: Collection[str]) -> set[str]:
 def matcher(folder: str, left_out: Sequence[str]) -> Callable[[str], bool]:
     """Return a function that says whether a path, relative to `folder`, is excluded from copying.
 
-    `left_out` lists the globs and absolute paths to exclude.
+    `left_out` lists the globs and absolute paths to exclude.  `PROJECT_COPY` is always excluded.
     """
     real, is_covered = os.path.realpath(folder), _glob_matcher(left_out)
     exact = {os.path.relpath(os.path.realpath(path), real) for path in left_out if path[:1] == "/"}
-    return lambda path: path in exact or is_covered(path)
+    return lambda path: path in exact or path.rpartition("/")[2] == PROJECT_COPY or is_covered(path)
 
 
 def _glob_matcher(left_out: Sequence[str]) -> Callable[[str], bool]:

@@ -18,12 +18,13 @@ from cluster_reconciler.executors import fingerprints, matrix_files
 from cluster_reconciler.executors.copied_files import raise_if_set
 from cluster_reconciler.executors.listings import Listing
 from cluster_reconciler.executors.node.trees.listing import version_of
+from cluster_reconciler.executors.origins import PROJECT_COPY
 from cluster_reconciler.executors.synced import write_whole
 from cluster_reconciler.messages.matrix import MatrixFiles
 from cluster_reconciler.messages.records import STAMPED
 from cluster_reconciler.messages.row_files import RowFiles
 
-SKIPPED = frozenset({".git", "__pycache__", ".results", ".origins", ".live"})
+SKIPPED = frozenset({".git", "__pycache__", ".results", ".origins", ".live", PROJECT_COPY})
 """The folders that are not hashed, because merely using the data changes them."""
 UNREADABLE = "?"
 """Stands for the hash of an unreadable file, in a listing of the files of all tasks."""

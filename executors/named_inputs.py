@@ -13,7 +13,7 @@ from threading import Event
 from cluster_reconciler.executors.matrix_files import left_out_for
 from cluster_reconciler.executors.node.globs import parts_of
 from cluster_reconciler.executors.node.trees.listing import Entry, Lister
-from cluster_reconciler.executors.origins import LIVE, RESULTS
+from cluster_reconciler.executors.origins import LIVE, PROJECT_COPY, RESULTS
 from cluster_reconciler.messages import BootSpec, ClusterShape, RunNodeGroupSpec
 from cluster_reconciler.messages.lifecycle import CHECKPOINTS, folder_name
 from cluster_reconciler.messages.spec_changes import COPY
@@ -89,6 +89,8 @@ def content_of(source: str) -> Iterator[tuple[str, os.DirEntry[str]]]:
     while waiting:
         prefix, folder = waiting.pop()
         for entry in sorted(os.scandir(folder), key=lambda entry: entry.name):
+            if entry.name == PROJECT_COPY:
+                continue
             yield prefix + entry.name, entry
             if entry.is_dir(follow_symlinks=False):
                 waiting.append((f"{prefix}{entry.name}/", entry.path))

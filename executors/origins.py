@@ -22,6 +22,8 @@ from cluster_reconciler.executors.synced import sync_folder, write_synced
 ATTRIBUTE, BESIDE, EARLIER = "user.cluster-reconciler.origin", ".origins", "earlier"
 RESULTS = ".results"
 """The subfolder of `outputs_to` with the lasting records of jobs."""
+PROJECT_COPY = ".cluster-results"
+"""The subfolder of a project with copies of records that have no `outputs_to`."""
 SOFTWARE = f"{RESULTS}/software"
 """The subfolder of `outputs_to` with the lists of software to which those records refer."""
 LIVE = ".live"

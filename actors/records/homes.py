@@ -6,7 +6,7 @@ from contextlib import suppress
 from hashlib import sha256
 from typing import TYPE_CHECKING
 
-from cluster_reconciler.executors.origins import RESULTS, names_in
+from cluster_reconciler.executors.origins import PROJECT_COPY, RESULTS, names_in
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
@@ -39,7 +39,7 @@ def homes_of(shape: "ClusterShape", project: str) -> dict[str, str]:
 
 def recorded_names(shape: "ClusterShape", project: str) -> list[str]:
     """Return the file names in each `.results/` that may hold earlier starts of this shape."""
-    homes = {f"{project}/outputs"}
+    homes = {f"{project}/outputs", f"{project}/{PROJECT_COPY}"}
     with suppress(ProviderError):
         homes |= {*homes_of(shape, project).values(), state_home(project)}
     return [name for folder in results_folders(homes) for name in names_in(folder)]

@@ -1,4 +1,4 @@
-"""Keeps the logs of jobs beside their records, in the files that the run's journal wrote."""
+"""Keeps the logs of jobs beside their records, and copies both from the state directory."""
 
 import os
 import re
@@ -7,7 +7,9 @@ from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 
-from cluster_reconciler.actors.records.homes import logs_folder
+from cluster_reconciler.actors.records.format import SUFFIX, StartRecord
+from cluster_reconciler.actors.records.homes import logs_folder, state_home
+from cluster_reconciler.executors.origins import PROJECT_COPY, RESULTS
 from cluster_reconciler.messages.records import JobRecord
 
 SCALARS = "scalars"
@@ -39,6 +41,25 @@ def keep_log(run: Path, home: str, job: JobRecord, *, is_sparing: bool = False) 
             _copy(f"{source}/{SCALARS}", f"{target}/{SCALARS}")
 
 
+def copy_to_project(start: StartRecord, project: str) -> None:
+    """Copy the records of a start with `scalars` but no outputs from the state directory.
+
+    They stay out of `outputs/`, which such a run may create itself, or send to its nodes.
+    """
+    if any(start.outputs_to.values()) or not any(group.scalars for group in start.groups):
+        return
+    source = Path(state_home(project), RESULTS)
+    # These wait for the end, since a sweep may have thousands.
+    others = (f"logs/{start.id}/**/*", "listings/*", "patches/*", "software/*")
+    with suppress(OSError):  # The project may be read-only or gone, and the originals remain.
+        for pattern in (start.id + SUFFIX, *(others if start.ended_at else ())):
+            for file in filter(Path.is_file, source.glob(pattern)):
+                Path(project, PROJECT_COPY).mkdir(exist_ok=True)
+                target = Path(project, PROJECT_COPY, RESULTS, file.relative_to(source))
+                target.parent.mkdir(parents=True, exist_ok=True)
+                _link_if_longer(str(file), str(target))
+
+
 def _size_of(folder: str) -> int:
     return sum(entry.stat().st_size for entry in os.scandir(folder))
 
@@ -52,11 +73,16 @@ def _mirror(source: str, target: str) -> None:
         path = f"{target}/{entry.name}"
         if entry.is_dir():
             _mirror(entry.path, path)
-        elif not os.path.exists(path) or os.path.getsize(path) < entry.stat().st_size:
-            try:
-                os.link(entry, path)  # This takes no space, and later lines arrive by themselves.
-            except OSError:
-                _copy(entry.path, path)
+        else:
+            _link_if_longer(entry.path, path)
+
+
+def _link_if_longer(source: str, target: str) -> None:
+    if not os.path.exists(target) or os.path.getsize(target) < os.path.getsize(source):
+        try:
+            os.link(source, target)  # This takes no space, and later lines arrive by themselves.
+        except OSError:
+            _copy(source, target)
 
 
 def _copy(source: str, target: str) -> None:

@@ -384,11 +384,14 @@ def read(homes: Iterable[str], only: str = "") -> Records:
     kept: dict[int, JobRecord] = {}
     sharing = Sharing()
     sizes: dict[str, dict[str, int]] = {}
-    for home in {os.path.realpath(home): os.path.abspath(home) for home in homes}.values():
+    distinct = {os.path.realpath(home): os.path.abspath(home) for home in homes}.values()
+    copies = {home for home in distinct if os.path.basename(home) == origins.PROJECT_COPY}
+    for home in sorted(distinct, key=copies.__contains__):
+        originals = {start + SUFFIX for start in starts if home in copies}  # A copy may lag.
         folder = f"{home}/{origins.RESULTS}"
         sizes[folder] = _files_in(folder, faults)
         for name in sizes[folder]:
-            if only and not re.search(rf"\b{re.escape(only)}(\b|_)", name):
+            if name in originals or (only and not re.search(rf"\b{re.escape(only)}(\b|_)", name)):
                 continue
             content = read_file(f"{folder}/{name}", None if only else kept, sharing)
             faults += content.faults
@@ -398,7 +401,7 @@ def read(homes: Iterable[str], only: str = "") -> Records:
                     faults.append(printable(f"{cause}; restore the file, or delete it"))
                 continue
             record = content.start or _guessed_start(name, [*content.jobs.values()])
-            project = absolute(record.project or ".", home)
+            project = absolute(".." if home in copies else record.project or ".", home)
             start = starts.setdefault(record.id, RecordedStart(record, project, {}))
             for job in content.jobs.values():
                 is_elsewhere = job.id in start.jobs and job_homes[job.id] != home

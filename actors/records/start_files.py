@@ -13,7 +13,7 @@ from pathlib import Path
 
 from cluster_reconciler.actors.records.format import StartRecord
 from cluster_reconciler.actors.records.homes import absolute, homes_for, state_home
-from cluster_reconciler.actors.records.logs import keep_log
+from cluster_reconciler.actors.records.logs import copy_to_project, keep_log
 from cluster_reconciler.actors.records.reader import read, read_file
 from cluster_reconciler.actors.records.writer import KEPT, RecordFile, note_start, noted_start
 from cluster_reconciler.executors.origins import RESULTS, names_in
@@ -150,14 +150,14 @@ class StartFiles:
             if self._files.keys() >= {*self.homes.values()} and os.path.isdir(self._waiting):
                 self._files.pop(self._waiting, None)
                 for home in self._files:
-                    _copy_listings_and_patches(self._waiting, home)
+                    copy_listings_and_patches(self._waiting, home)
                 shutil.rmtree(self._waiting)
             self._note()
 
     def keep_logs(self, *, of_all: bool = False) -> None:
         """Save beside the records the logs of the jobs that have ended since the last call.
 
-        With `of_all`, save those of all jobs.  Raises OSError.
+        With `of_all`, save those of all jobs.  Then update the project's copy.  Raises OSError.
         """
         ids = [*self._jobs] if of_all else [*self._ended]
         self._ended = set()
@@ -165,6 +165,7 @@ class StartFiles:
         for job, home in map(self._jobs.__getitem__, ids):
             if job.start == self.start.id and home in self._files:
                 keep_log(self._store.parent, home, job, is_sparing=home == in_state)
+        copy_to_project(self.start, self.start.project)
 
     def _write_software(self) -> None:
         from cluster_reconciler.actors.records import software  # noqa: PLC0415  # rarely needed
@@ -190,7 +191,7 @@ class StartFiles:
             for job in (job for job, own in self._jobs.values() if own == home):
                 file.add(job)
             with suppress(OSError):  # `write` tries again before it deletes the originals.
-                _copy_listings_and_patches(self._waiting, home)
+                copy_listings_and_patches(self._waiting, home)
         return self._files[home]
 
 
@@ -206,7 +207,9 @@ def _would_disturb_jobs(home: str, start: StartRecord) -> bool:
     )
 
 
-def _copy_listings_and_patches(source: str, home: str) -> None:
+def copy_listings_and_patches(source: str, home: str) -> None:
+    """Copy the files that records refer to into another home.  Raises OSError."""
     for file in Path(source, RESULTS).glob("*/*"):
-        if not (target := Path(home, file.relative_to(source))).exists():
+        target = Path(home, file.relative_to(source))
+        if file.is_file() and not (file.is_symlink() or target.exists()):
             write_whole(target, file.read_bytes())

@@ -17,6 +17,7 @@ from cluster_reconciler.actors.logs.journal import output_folder
 from cluster_reconciler.actors.logs.segments import parts
 from cluster_reconciler.actors.records.details import origin_of
 from cluster_reconciler.actors.records.reader import Records
+from cluster_reconciler.actors.records.start_files import copy_listings_and_patches
 from cluster_reconciler.actors.records.writer import start_id
 from cluster_reconciler.actors.resume import advice
 from cluster_reconciler.actors.resume.keeping import OfferedJob
@@ -79,6 +80,10 @@ class KeptFiles:
                 if offer.job.is_settled:
                     raise RequestRefused(advice.cannot_place(offer, error)) from None
                 stuck.append(replace(offer, home=self._found.home_of(source)))
+        for old, new in {(self._found.home_of(o.source), o.home) for o in offers if o.source}:
+            if os.path.basename(old) == origins.PROJECT_COPY:
+                with suppress(OSError):  # Without its listing, a result may look stale.
+                    copy_listings_and_patches(old, new)
         self._place_software(offers)
         return stuck
 

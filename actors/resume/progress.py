@@ -28,6 +28,7 @@ from cluster_reconciler.actors.shapes.former_settings import specs_elsewhere, wi
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.executors.kinds import DEFAULT
 from cluster_reconciler.executors.made_from import Fingerprinter
+from cluster_reconciler.executors.origins import PROJECT_COPY
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.text import printable
 from cluster_reconciler.messages import ClusterShape, ProviderKind
@@ -171,7 +172,7 @@ def history_of(loaded: LoadedShape, only: str = "", *, restores_deleted: bool = 
             before = homes_for(noted.outputs_to if noted else {}, project)
             in_state = state_home(project)
             # Of a record that is in several homes, the reader takes the last.
-            homes[:0] = sorted({in_state, *before.values()} - {*homes})
+            homes[:0] = sorted({in_state, f"{project}/{PROJECT_COPY}", *before.values()} - {*homes})
     found = read(homes, only)
     found.faults += faults
     found.checker = ContentChecker(waits=True)

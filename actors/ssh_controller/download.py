@@ -7,6 +7,8 @@ from functools import partial
 from cluster_reconciler.actors.control.run_dir.controlled import Controlled
 from cluster_reconciler.actors.records.homes import state_home
 from cluster_reconciler.actors.records.live import remove_live
+from cluster_reconciler.actors.records.logs import copy_to_project
+from cluster_reconciler.actors.records.reader import read
 from cluster_reconciler.actors.ssh_controller.link import ControllerLink
 from cluster_reconciler.actors.ssh_controller.live import LiveDownload
 from cluster_reconciler.actors.ssh_controller.outputs import download_outputs, is_over
@@ -27,6 +29,8 @@ def download_run(
     project = os.path.dirname(run.file) or run.directory
     homes = dict.fromkeys(run.outputs, "") or {state_home(project): project}
     faults = [download_records(link, *home) for home in homes.items()]
+    for start in () if run.outputs else read(homes).starts:
+        copy_to_project(start.record, project)
     for folder in () if any(brought.values()) else obsolete:
         remove_live(folder)
     live.update()

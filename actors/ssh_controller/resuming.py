@@ -26,6 +26,7 @@ from cluster_reconciler.actors.ssh_controller.records import upload_records
 from cluster_reconciler.actors.ssh_controller.requests import OutputFolder
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.node.trees.listing import BadStream
+from cluster_reconciler.executors.origins import PROJECT_COPY
 
 _LAST = b"the reply follows"
 """The message that ends the controller's part of a transfer."""
@@ -35,7 +36,8 @@ def upload_results(link: ControllerLink, run: Controlled, inform: Callable[[str]
     """Upload the records and folders that the controller lacks.  Raises RequestRefused."""
     project = os.path.dirname(run.file) or run.directory
     take_in(project)
-    homes = {state_home(project): project} | dict.fromkeys(run.outputs, "")
+    homes = {state_home(project): project, f"{project}/{PROJECT_COPY}": project}
+    homes |= dict.fromkeys(run.outputs, "")
     records = read(homes)
     others = [start.record.id for start in records.starts if start.record.run != run.name]
     if len(others) == len(records.starts) or outputs.look(link, replace(run, outputs=())).is_up:

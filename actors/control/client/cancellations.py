@@ -16,6 +16,7 @@ from cluster_reconciler.actors.control.run_dir.recorded import (
 from cluster_reconciler.actors.control.run_dir.results import with_accounts
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles, StoredSource, saved_source
 from cluster_reconciler.actors.records.homes import homes_for
+from cluster_reconciler.actors.records.logs import copy_to_project
 from cluster_reconciler.actors.records.reader import RecordedStart, Records
 from cluster_reconciler.actors.records.writer import RecordFile
 from cluster_reconciler.messages import ShapeError
@@ -126,3 +127,4 @@ def _append(records: Records, start: RecordedStart, jobs: Iterable[JobRecord]) -
         except OSError as error:
             cause = f"{file.path} cannot be written: {error.strerror}"
             raise RequestRefused(f"{cause}; correct that, and repeat the command") from None
+    copy_to_project(run, start.project)

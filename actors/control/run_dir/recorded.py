@@ -33,7 +33,7 @@ from cluster_reconciler.actors.records.format import GroupRecord, StartRecord
 from cluster_reconciler.actors.records.homes import absolute, homes_for, state_home
 from cluster_reconciler.actors.records.reader import RecordedStart, Records, read
 from cluster_reconciler.actors.records.writer import noted_start
-from cluster_reconciler.executors.origins import RESULTS, SOFTWARE, names_in
+from cluster_reconciler.executors.origins import PROJECT_COPY, RESULTS, SOFTWARE, names_in
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.text import printable
 from cluster_reconciler.messages.records import JobRecord, task_key
@@ -393,6 +393,7 @@ def _homes_near(folder: str) -> Iterator[str]:
     `folder`.
     """
     yield folder
+    yield f"{folder}/{PROJECT_COPY}"
     yield from map(os.path.dirname, sorted(glob(f"{escape(folder)}/*/{RESULTS}")))
     with suppress(ProviderError):
         yield state_home(folder)

@@ -3,12 +3,14 @@
 import os
 import shutil
 import signal
+import subprocess
 from pathlib import Path
 
 import pytest
 
 from cluster_reconciler import Cluster, ClusterShape, Group, ProcessProvider, all_results, connect
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs
+from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from tests.kits.control.jobs import noted_exits, starts
 from tests.kits.waiting import until
 
@@ -76,6 +78,48 @@ def test_a_pattern_mended_after_the_run_gives_numbers_from_the_kept_logs(user):
     shutil.rmtree("outputs/.results/logs")
     assert (cells("step"), cells("loss")) == ([20, 20], [None, None])
     assert "its log was not kept" in cells("note")[0]
+
+
+@pytest.mark.parametrize("code", ["copy", "workdir"])
+def test_a_sweep_without_outputs_outlasts_the_state_directory(user, tmp_path, monkeypatch, code):
+    # given a finished sweep, whose records were committed
+    def commit():
+        git = "git init -q; git add -A; git -c user.name=a -c user.email=a@b commit -qm all"
+        subprocess.run(git, shell=True, check=True)
+
+    sweep = SWEEP.replace("HERE", os.getcwd()).replace("m.csv", "/dev/null") + f'{code} = "."'
+    Path("go").touch()
+    witness = Path("witness").absolute()
+    (tmp_path / "lab").mkdir()
+    monkeypatch.chdir(tmp_path / "lab")
+    write_sweep(sweep)
+    commit()
+    user("up")
+    assert cells("note") == [None, None]
+    commit()
+
+    # when the state directory is lost, and the project moves
+    shutil.rmtree(default_state_dir())
+    monkeypatch.chdir(Path.cwd().rename(tmp_path / "moved"))
+
+    # then its results are current, and only a new row runs
+    assert (cells("loss"), cells("note")) == ([7, 5], [None, None])
+    write_sweep(sweep.replace("7, 5", "7, 5, 3"))
+    user("up --stale")
+    assert sorted(witness.read_text().split()) == ["3", "5", "7"]
+    assert (cells("loss"), cells("note")) == ([7, 5, 3], [None] * 3)
+    assert connect().series("trial-1")[0].series["loss"].values == (9, 0.5, 5)
+
+
+def test_a_project_that_cannot_take_the_records_still_has_its_results(user):
+    write_sweep()
+    Path("go").touch()
+    Path(".cluster-results").touch()
+
+    assert "warning" not in user("up") + user("results")
+
+    shutil.rmtree(ended_runs()[0].path)
+    assert cells("loss") == [7, 5]
 
 
 def test_a_resumed_trial_keeps_its_own_numbers_when_its_node_is_renumbered(user):

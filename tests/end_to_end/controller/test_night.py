@@ -92,6 +92,7 @@ def test_printed_numbers_come_home_also_from_a_run_without_outputs(laptop):
     assert "0.25" in laptop("up").stdout
 
     assert "0.25" in laptop("results", "--all").stdout
+    assert [*laptop.project.glob(".cluster-results/.results/*.jsonl")]
     laptop.write("cluster.toml", shape.replace("scalars.loss", "scalars.error"))
     assert json.loads(laptop("results", "--json").stdout)["rows"][0]["error"] == 0.25
 
