@@ -16,7 +16,7 @@ import msgspec
 
 from cluster_reconciler.executors.patterns import lazy_pattern
 from cluster_reconciler.executors.synced import write_whole
-from cluster_reconciler.messages.verdicts import Difference
+from cluster_reconciler.messages.verdicts import FolderDiff
 
 FOLDER, VERSION = "listings", 1
 FILES_MAX, BYTES_MAX = 100_000, 32 * 2**20
@@ -90,12 +90,12 @@ def is_of_an_editor(path: str, *, is_code: bool) -> bool:
     return is_code and bool(_BACKUP.fullmatch(name))
 
 
-def difference(old: Listing, new: Listing, *, is_code: bool = False) -> Difference:
+def difference(old: Listing, new: Listing, *, is_code: bool = False) -> FolderDiff:
     """Return which files were changed, added or removed.  The returned paths are safe to print."""
     differing = {path for path, _ in old.items() ^ new.items()}
     differing = {path for path in differing if not is_of_an_editor(path, is_code=is_code)}
     paths = sorted(path for path in differing if NOT_COUNTED not in {old.get(path), new.get(path)})
-    return Difference(
+    return FolderDiff(
         changed=tuple(_shown(path) for path in paths if path in old and path in new),
         added=tuple(_shown(path) for path in paths if path not in old),
         removed=tuple(_shown(path) for path in paths if path not in new),

@@ -56,7 +56,7 @@ from cluster_reconciler.messages.matrix import MatrixFiles, Row
 from cluster_reconciler.messages.records import MIXED, STAMPED, Fingerprints, MadeFrom, Settings
 from cluster_reconciler.messages.row_files import RowFiles
 from cluster_reconciler.messages.spec_changes import COPY
-from cluster_reconciler.messages.verdicts import CodeGaps, Difference
+from cluster_reconciler.messages.verdicts import CodeGaps, FolderDiff
 
 WAIT_S = 2.0
 CACHE = "input-hashes"
@@ -449,7 +449,7 @@ class Fingerprinter:
 
     def differences(
         self, results: Sequence[str], pairs: Iterable[tuple[Fingerprints, Fingerprints]]
-    ) -> dict[tuple[str, str], Difference]:
+    ) -> dict[tuple[str, str], FolderDiff]:
         """Return which code and input files have changed, keyed by (old hash, new hash).
 
         Each of `pairs` has a job's recorded and current hashes.  A change is omitted if its file
@@ -471,9 +471,9 @@ class Fingerprinter:
             if old and new and old.startswith(STAMPED):
                 stamps = [stamp for stamp, data in self._by_stamp.copy().items() if data == new]
                 if old in stamps:
-                    found[old, new] = Difference()
+                    found[old, new] = FolderDiff()
                 elif stamps and stamps[0].split(".")[0] != old.split(".")[0]:
-                    found[old, new] = Difference(changed=("",))  # Names or sizes differ.
+                    found[old, new] = FolderDiff(changed=("",))  # Names or sizes differ.
             elif old and new and old != new:
                 names = old.split(MIXED, 1) if MIXED in old else (old, new)
                 before, after = (self._listing(results, name) for name in names)

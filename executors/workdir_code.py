@@ -25,7 +25,7 @@ from cluster_reconciler.executors.named_inputs import above
 from cluster_reconciler.executors.node.trees.listing import version_of
 from cluster_reconciler.executors.patterns import lazy_pattern
 from cluster_reconciler.messages import BootSpec
-from cluster_reconciler.messages.verdicts import CodeGaps, Difference
+from cluster_reconciler.messages.verdicts import CodeGaps, FolderDiff
 
 GIT_S = 2.0
 FILES_MAX = 10_000
@@ -273,12 +273,12 @@ def _files_below(real: str, top: str, counts: Callable[[str], bool]) -> Iterator
 
 
 def edits_among(
-    files: Difference,
+    files: FolderDiff,
     folder: str,
     scripts: Sequence[str],
     left_out: Sequence[str],
     times: JobTimes,
-) -> Difference:
+) -> FolderDiff:
     """Keep those changes of `files` that are the user's edits, and mark the doubtful as unchecked.
 
     A job may rewrite or remove a file that Git tracks, such as a table of results.  Nothing tells
@@ -312,7 +312,7 @@ def edits_among(
             removed.append(path)
         else:
             unchecked.append(path)
-    return Difference(tuple(changed), removed=tuple(removed), unchecked=tuple(sorted(unchecked)))
+    return FolderDiff(tuple(changed), removed=tuple(removed), unchecked=tuple(sorted(unchecked)))
 
 
 def _is_text(path: str) -> bool:

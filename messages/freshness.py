@@ -42,9 +42,9 @@ from cluster_reconciler.messages.verdicts import (
     CodeChanged,
     CodeGaps,
     CommandChanged,
-    Difference,
     Done,
     EnvFileChanged,
+    FolderDiff,
     ImageChanged,
     InputChanged,
     LibraryChanged,
@@ -123,7 +123,7 @@ class Differences(Protocol):
     A dict keyed by `(old hash, new hash)` satisfies this protocol.
     """
 
-    def get(self, old_and_new: tuple[str, str], /) -> Difference | None:
+    def get(self, old_and_new: tuple[str, str], /) -> FolderDiff | None:
         """Return the files that changed between two hashed versions of code or data.
 
         Return None if that is unknown.  An empty result means that the versions count as the same.
@@ -392,7 +392,7 @@ class _Present(NamedTuple):
                 unknown.append("code_files")
             if self.code_gaps.lacks_git:
                 unknown.append("untracked")
-        files = self._difference(made.any_code, self.now.any_code) or Difference()
+        files = self._difference(made.any_code, self.now.any_code) or FolderDiff()
         return Done(tuple(unknown), files.added, (*self._rewritten(made),), code_files)
 
     def _unchecked_files(self, made: MadeFrom) -> tuple[str, ...]:
@@ -434,7 +434,7 @@ class _Present(NamedTuple):
     def _changes(self, old: Fingerprints) -> Iterator[Change]:
         now = self._now_for(old)
         files = self._difference(old.any_code, now.any_code)
-        if files is not None and (files.changed or files.removed or files == Difference()):
+        if files is not None and (files.changed or files.removed or files == FolderDiff()):
             yield CodeChanged(files)
         if _differs(self._command_of(old), now.command):
             before, after = ((made.settings or Settings()).requirements for made in (old, now))
@@ -460,7 +460,7 @@ class _Present(NamedTuple):
             return None
         return old
 
-    def _difference(self, old: str | None, new: str | None) -> Difference | None:
+    def _difference(self, old: str | None, new: str | None) -> FolderDiff | None:
         """Return the files that changed between the hashes `old` and `new` of a job's code or data.
 
         The result is empty if the changed files are unknown.  It is None if nothing changed or a
@@ -469,7 +469,7 @@ class _Present(NamedTuple):
         if old is None or new is None or old == new:
             return None
         files = self.differences.get((old, new))
-        return None if files == Difference() else files or Difference()
+        return None if files == FolderDiff() else files or FolderDiff()
 
     def _unknown(self, old: Fingerprints) -> Iterator[Part]:
         now = self._now_for(old)

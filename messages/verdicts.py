@@ -5,7 +5,7 @@ from typing import Literal
 from msgspec import Struct
 
 
-class Difference(Struct, frozen=True, gc=False):
+class FolderDiff(Struct, frozen=True, gc=False):
     """The paths of the files that differ between two versions of a folder."""
 
     changed: tuple[str, ...] = ()
@@ -15,7 +15,7 @@ class Difference(Struct, frozen=True, gc=False):
     """The files of a `workdir` that differ, but perhaps without an edit by the user."""
 
 
-REMOVED = Difference(removed=("",))
+REMOVED = FolderDiff(removed=("",))
 """An input that was a single file is gone."""
 
 
@@ -30,7 +30,7 @@ class CodeGaps(Struct, frozen=True, gc=False):
 class CodeChanged(Struct, frozen=True, gc=False, tag=True):
     """A job's code in `copy` or `workdir` has changed.  `files` lists the files, if known."""
 
-    files: Difference = Difference()
+    files: FolderDiff = FolderDiff()
 
 
 class CommandChanged(Struct, frozen=True, gc=False, tag=True):
@@ -48,7 +48,7 @@ class InputChanged(Struct, frozen=True, gc=False, tag=True):
 
     name: str
     """The input's path on the user's machine if that is known, or else its key in `inputs`."""
-    files: Difference = Difference()
+    files: FolderDiff = FolderDiff()
 
 
 class SettingChanged(Struct, frozen=True, gc=False, tag=True):

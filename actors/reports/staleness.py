@@ -14,9 +14,9 @@ from cluster_reconciler.messages.verdicts import (
     Change,
     CodeChanged,
     CommandChanged,
-    Difference,
     Done,
     EnvFileChanged,
+    FolderDiff,
     ImageChanged,
     InputChanged,
     LibraryChanged,
@@ -168,7 +168,7 @@ def _change_text(change: Change) -> str:
     return f"{change.group} {_STEPS[change.why]}"
 
 
-def _paths(files: Difference) -> list[str]:
+def _paths(files: FolderDiff) -> list[str]:
     return [*files.changed, *files.removed, *files.added]
 
 

@@ -33,9 +33,9 @@ from cluster_reconciler.messages.verdicts import (
     CodeChanged,
     CodeGaps,
     CommandChanged,
-    Difference,
     Done,
     EnvFileChanged,
+    FolderDiff,
     ImageChanged,
     InputChanged,
     LibraryChanged,
@@ -51,11 +51,11 @@ from tests.kits.decider.lives_kit import gang, grid, service, shape
 
 NOW = Fingerprints(code="now", command="now", env_file="now", inputs={"data": "now"})
 BARE = Fingerprints(code="", command="now", env_file="", inputs={})
-ADDED = Difference(added=("table.csv",))
-EDITED = Difference(changed=("train.py",), added=("table.csv",))
-RENAMED = Difference(added=("new.py",), removed=("old.py",))
+ADDED = FolderDiff(added=("table.csv",))
+EDITED = FolderDiff(changed=("train.py",), added=("table.csv",))
+RENAMED = FolderDiff(added=("new.py",), removed=("old.py",))
 FILES = {("added", "now"): ADDED, ("edited", "now"): EDITED, ("renamed", "now"): RENAMED}
-FILES["equivalent", "now"] = Difference()
+FILES["equivalent", "now"] = FolderDiff()
 
 PREP, BEST = task_key("prep", "prep-0", {}), task_key("best", "best-0", {})
 ONE, TWO, NEW = (task_key("trial", "", {"lr": lr}) for lr in "123")
@@ -292,7 +292,7 @@ def test_code_in_a_workdir_is_compared_if_it_was_recorded_and_its_gaps_are_named
     now = replace(NOW, code=None, workdir="now")
     wanted = {"prep": Wanted((PREP,), code_gaps=gaps)}
     records = {PREP: success(PREP, made(now, workdir=recorded))}
-    files = FILES | {("written", "now"): Difference(unchecked=("a.csv",))}
+    files = FILES | {("written", "now"): FolderDiff(unchecked=("a.csv",))}
 
     assert assess(wanted, {"prep": now}, records, None, files).verdicts[PREP] == expected
 
@@ -359,8 +359,8 @@ def test_a_task_that_got_data_which_changed_during_another_task_is_marked():
 
     run.amend(ONE, made_from=replace(run.records[ONE].made_from, inputs={"data": "old+now"}))
 
-    assert run.verdict(ONE) == stale(InputChanged("data", Difference()))
-    assert run.verdict(TWO) == Done(rewritten=(InputChanged("data", Difference()),))
+    assert run.verdict(ONE) == stale(InputChanged("data", FolderDiff()))
+    assert run.verdict(TWO) == Done(rewritten=(InputChanged("data", FolderDiff()),))
 
 
 @pytest.mark.parametrize("mode", [Mode.RESUME, Mode.STALE])

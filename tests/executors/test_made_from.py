@@ -12,7 +12,7 @@ import pytest
 from cluster_reconciler.executors import code, fingerprints, input_hashes, listings, made_from
 from cluster_reconciler.executors.made_from import Fingerprinter, InputUse, Sources
 from cluster_reconciler.messages.records import Fingerprints, MadeFrom
-from cluster_reconciler.messages.verdicts import Difference
+from cluster_reconciler.messages.verdicts import FolderDiff
 from tests.kits.waiting import DEADLINE_S
 
 SOURCES = Sources(
@@ -79,15 +79,15 @@ def test_stored_file_hashes_reveal_which_files_were_added_changed_or_removed(
     new = recorded(project)
 
     assert fingerprinter.differences([f"{project}/outputs"], [(old, new)]) == {
-        (old.code, new.code): Difference(added=("table.csv",)),
-        (old.inputs["data"], new.inputs["data"]): Difference(
+        (old.code, new.code): FolderDiff(added=("table.csv",)),
+        (old.inputs["data"], new.inputs["data"]): FolderDiff(
             ("a.csv",), (r"\udcff\n",), ("b.csv",)
         ),
     }
 
 
 def test_shape_files_are_ignored_when_comparing_two_versions_of_the_code():
-    assert listings.difference({"a.toml": listings.NOT_COUNTED}, {"a.toml": "1"}) == Difference()
+    assert listings.difference({"a.toml": listings.NOT_COUNTED}, {"a.toml": "1"}) == FolderDiff()
 
 
 @pytest.mark.parametrize(
@@ -270,7 +270,7 @@ def test_a_job_stays_stale_if_an_input_shared_by_link_was_modified_while_it_ran(
 
     assert (f"t-0: its input {project}/data/{file} changed" in "".join(lines)) is is_stale
     once_undone = fingerprinter.differences([], [(after, given)])
-    assert [*once_undone.values()] == [Difference((file,))] * is_stale
+    assert [*once_undone.values()] == [FolderDiff((file,))] * is_stale
 
 
 def test_an_edited_list_of_file_hashes_is_ignored(project):

@@ -5,7 +5,7 @@ import pytest
 from cluster_reconciler.executors import workdir_code
 from cluster_reconciler.executors.workdir_code import JobTimes
 from cluster_reconciler.messages import BootSpec
-from cluster_reconciler.messages.verdicts import CodeGaps, Difference
+from cluster_reconciler.messages.verdicts import CodeGaps, FolderDiff
 
 
 @pytest.mark.parametrize(
@@ -48,7 +48,7 @@ def test_only_source_code_counts_as_edited_while_a_job_ran(tmp_path):
     for name in "a.py", "run", "table.csv", "model.pt", "untracked.py":
         (tmp_path / name).write_text("text")
     (tmp_path / "built").write_bytes(b"\x7fELF\0")
-    files = Difference(
+    files = FolderDiff(
         changed=("a.py", "built", "model.pt", "run", "table.csv"),
         added=("new.py",),
         removed=("gone.py", "gone.txt", "untracked.py"),

@@ -8,9 +8,9 @@ from cluster_reconciler.actors.control.api.stale_jobs import notes_of, stale_lin
 from cluster_reconciler.actors.reports.staleness import reason_text, verdicts_text
 from cluster_reconciler.messages.verdicts import (
     CodeChanged,
-    Difference,
     Done,
     EnvFileChanged,
+    FolderDiff,
     InputChanged,
     NotDone,
     OldCheckpoint,
@@ -24,9 +24,9 @@ JOB = NodeView("t-0", "t", "local", "succeeded", is_job=True, result="succeeded"
     ("reason", "text"),
     [
         (CodeChanged(), "the code has changed"),
-        (CodeChanged(Difference(("a", "b"), ("c",), ("d",))), "a, b, d and 1 more have changed"),
+        (CodeChanged(FolderDiff(("a", "b"), ("c",), ("d",))), "a, b, d and 1 more have changed"),
         (InputChanged("data"), "data has changed"),
-        (InputChanged("rows.csv", Difference(("",))), "rows.csv has changed"),
+        (InputChanged("rows.csv", FolderDiff(("",))), "rows.csv has changed"),
         (
             OldCheckpoint((EnvFileChanged(),)),
             "continued from a checkpoint, since which env_file has changed",
@@ -38,7 +38,7 @@ def test_the_explanation_of_a_stale_result_says_what_has_changed(reason, text):
 
 
 def test_a_groups_summary_counts_its_jobs_by_state_without_repeating_why_they_are_stale():
-    stale = Stale((InputChanged("data", Difference(("train.csv",))),))
+    stale = Stale((InputChanged("data", FolderDiff(("train.csv",))),))
     text = verdicts_text(
         [(Done(), "succeeded")] * 9 + [(stale, "succeeded")] * 3 + [(NotDone(), None)] * 4
     )
