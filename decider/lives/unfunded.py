@@ -1,20 +1,47 @@
-"""Decides when a run whose rentals have ended has no free work left.
+"""Decides, once the rentals have ended, how long results are awaited and when no free work is left.
 
 See "Money" in docs/design.md.
 """
 
+from datetime import datetime
 from graphlib import TopologicalSorter
 
+from msgspec.structs import replace
+
+from cluster_reconciler.decider.budget import budget_step
 from cluster_reconciler.decider.lives.groups import Condition, Groups
 from cluster_reconciler.decider.plan import ExpandedShape
+from cluster_reconciler.decider.retry import later
 from cluster_reconciler.decider.state import (
     ClusterState,
     ManagedNode,
     keeps_disk,
+    life_of,
     owes_outputs,
     owes_result,
 )
-from cluster_reconciler.messages import NodeGroupId
+from cluster_reconciler.messages import NodeGroupId, RetryPolicy
+
+
+def with_time_to_stop(
+    task: ManagedNode,
+    observed: ClusterState,
+    desired: ExpandedShape,
+    now: datetime,
+    retry: RetryPolicy,
+) -> ManagedNode:
+    """Let a rented task's pending stop be tried once more, if the margin has time for that.
+
+    Only a stop's answer shows an unseen success, which a free provider would otherwise repeat.
+    """
+    spec = task.record.desired
+    is_listed = spec.group_id in desired.provider_lists
+    may_be_repeated = is_listed and desired.is_unfunded(spec) and not life_of(task).has_succeeded
+    _, margin_ends = budget_step(observed.account, desired.shape, now)
+    if not (may_be_repeated and margin_ends and task.pending and task.cancel_deadline):
+        return task
+    next_try = later(task.pending.deadline, 2 * retry.max_delay)  # Twice, because of the jitter.
+    return replace(task, cancel_deadline=max(task.cancel_deadline, min(next_try, margin_ends)))
 
 
 def is_out_of_work(

@@ -287,3 +287,47 @@ def test_an_order_in_doubt_is_settled_within_the_total_although_its_next_try_is_
     world.run(3 * HOUR)
 
     assert 0.9 < world.cloud.cost <= 1
+
+
+def cut_off_at_the_end_of_the_rentals(**keys):
+    """Return a world in its margin.  The free provider is idle, and the one of g-1 is off."""
+    world = Mixed(sweep(**keys))
+    world.exit("g-0")
+    script = world.cloud.script
+    for calls in script.stop, script.fetch, script.destroy:
+        calls().fail(ProviderError("it is off"), times=None)
+    world.run(58 * MINUTE)
+    return world
+
+
+@pytest.mark.parametrize("outputs", [(), ("model",)])
+def test_an_unseen_success_is_not_repeated_if_its_provider_is_back_within_the_margin(outputs):
+    world = cut_off_at_the_end_of_the_rentals(outputs=outputs)
+    world.exit("g-1")
+
+    world.cloud.script.clear()
+    world.run(HOUR)
+
+    assert (world.states["g-1"], world.places) == ("succeeded", {})
+    assert world.cloud.cost <= 1
+
+
+def test_a_task_stays_at_a_paid_provider_that_is_off_until_its_machine_is_destroyed():
+    world = cut_off_at_the_end_of_the_rentals(outputs=("model",))
+
+    world.run(HOUR)
+    assert not world.commands("g-1")
+
+    world.cloud.script.clear()
+    world.run(2 * MINUTE)
+    assert world.places == {"g-1": "memory"}
+
+
+@pytest.mark.parametrize("outputs", [(), ("model",)])
+def test_a_machine_that_never_tells_its_result_is_destroyed_within_the_total(outputs):
+    world = Mixed(sweep(outputs=outputs))
+    world.cloud.script.stop().fail(ProviderError("no route"), times=None)
+
+    world.run(2 * HOUR)
+
+    assert world.cloud.cost <= 1
