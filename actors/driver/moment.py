@@ -30,6 +30,7 @@ class Moment(Struct, frozen=True, dict=True):
     is_exhausted: bool
     """Whether the run has used up its attempt ids."""
     failures: Mapping[LogicalNodeId, FailureNote]
+    provider_errors: Mapping[tuple[NodeGroupId, str], str]
     restarts: Mapping[LogicalNodeId, int]
     exit_codes: Mapping[LogicalNodeId, int]
     costs: Mapping[LogicalNodeId, float]
@@ -103,6 +104,7 @@ class Moment(Struct, frozen=True, dict=True):
             held_back=self.held_back,
             exhausted=self.is_exhausted,
             failures=self.failures,
+            provider_errors=self.provider_errors,
             restarts=self.restarts,
             exit_codes=self.exit_codes,
             costs=self.costs,

@@ -245,6 +245,8 @@ class NodeHistory:
 
     def __init__(self) -> None:
         self.failures: dict[LogicalNodeId, FailureNote] = {}
+        self.provider_errors: dict[tuple[NodeGroupId, str], str] = {}
+        """The latest failure by group and provider, which stays when its task moves on."""
         self.restarts: dict[LogicalNodeId, int] = {}
         self.exit_codes: dict[LogicalNodeId, int] = {}
         self.costs: dict[LogicalNodeId, float] = {}
@@ -311,6 +313,7 @@ class NodeHistory:
                 reason = new.retry.last_error or event.text
                 unseen = _unseen_machine(old.record) if old and event.kind is _FAILED else None
                 provider = new.record.desired.provider
+                self.provider_errors[new.record.group_id, provider] = cause_of(reason)
                 self.failures[node_id] = FailureNote(
                     at, new.attempt, reason, event.exit_code, event.host, unseen, provider
                 )

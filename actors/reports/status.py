@@ -18,7 +18,6 @@ from cluster_reconciler.actors.reports.changes import Changes, Stall, on_trial
 from cluster_reconciler.actors.reports.life_status import LifeStatuses
 from cluster_reconciler.actors.reports.money import spend_of, wait_for_budget
 from cluster_reconciler.actors.reports.provider_lists import EntryStatus, entry_statuses
-from cluster_reconciler.actors.reports.reasons import cause_of
 from cluster_reconciler.actors.reports.unlisted import NONE_UNLISTED, Unlisted
 from cluster_reconciler.actors.reports.waits import (
     NO_WAIT,
@@ -59,7 +58,7 @@ from cluster_reconciler.messages import (
     Spend,
     WaitKind,
 )
-from cluster_reconciler.messages.addresses import group_of, natural_order
+from cluster_reconciler.messages.addresses import natural_order
 from cluster_reconciler.messages.pools import is_pool
 
 
@@ -292,33 +291,33 @@ def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
     *,
     held_back: Collection[LogicalNodeId] = (),
     exhausted: bool = False,
-    failures: Mapping[LogicalNodeId, FailureNote] | None = None,
-    restarts: Mapping[LogicalNodeId, int] | None = None,
-    exit_codes: Mapping[LogicalNodeId, int] | None = None,
+    failures: Mapping[LogicalNodeId, FailureNote] = {},
+    restarts: Mapping[LogicalNodeId, int] = {},
+    exit_codes: Mapping[LogicalNodeId, int] = {},
     costs: Mapping[LogicalNodeId, float] | None = None,
     groups: Groups | None = None,
     requeue_at: datetime | None = None,
     warnings: tuple[str, ...] = (),
     retry: RetryPolicy = RetryPolicy(),  # noqa: B008 - frozen
     unlisted: Unlisted = NONE_UNLISTED,
+    provider_errors: Mapping[tuple[NodeGroupId, str], str] = {},
 ) -> ClusterStatus:
     """Build the status of the cluster and its nodes from the observed `state` and `desired` shape.
 
-    `held_back`, `exhausted` and `requeue_at` are from the latest plan.  The four mappings give each
-    node's history.  `groups` saves counting the jobs again.  `unlisted` tasks are only counted.
+    `held_back`, `exhausted` and `requeue_at` are from the latest plan.  The five mappings give the
+    run's history.  `groups` saves counting the jobs again.  `unlisted` tasks are only counted.
     """
     listed_state, wanted = _without(unlisted, state, desired)
     shown = _shown(listed_state, wanted, desired, now)
-    notes, restarted, codes = failures or {}, restarts or {}, exit_codes or {}
     repairs = Counter(n.record.group_id for n in listed_state.nodes.values() if n.under_repair)
     only = {*shown, *listed_state.nodes} if unlisted else None
     lives = LifeStatuses(state, desired, now, costs or {}, groups, only)
     changes, order = Changes(state, desired, now), StopOrder.of(listed_state, now)
 
     def status_of(node_id: LogicalNodeId) -> NodeStatus:
-        node, spec, note = state.nodes.get(node_id), desired.nodes.get(node_id), notes.get(node_id)
+        node, spec = state.nodes.get(node_id), desired.nodes.get(node_id)
         if node is None:
-            return _unobserved(node_id, desired, note, now, exhausted=exhausted)
+            return _unobserved(node_id, desired, failures.get(node_id), now, exhausted=exhausted)
         if node_id in changes.spared:
             spec = node.record.desired
         if node_id in held_back and needs_repair(node):
@@ -333,7 +332,7 @@ def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
             wait = _wait_for_limit(wait_for_budget(node, state.account, desired.shape), requeue_at)
         else:
             wait = _wait(node, spec, now, exhausted, retry)
-        count, code = restarted.get(node_id, 0), codes.get(node_id)
+        note, count, code = failures.get(node_id), restarts.get(node_id, 0), exit_codes.get(node_id)
         return _node_status(node_id, node, spec, wait, note, restarts=count, exit_code=code)
 
     trials, nodes = on_trial(state, desired, now), tuple(map(status_of, shown))
@@ -353,19 +352,8 @@ def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
         failure=lives.first_failure(),
         spend=spend_of(listed_state, desired.shape, now),
         on_trial=trials,
-        entries=tuple(entry_statuses(listed_state, desired, _last_errors(notes, desired), now)),
+        entries=tuple(entry_statuses(listed_state, desired, provider_errors, now)),
     )
-
-
-def _last_errors(
-    notes: Mapping[LogicalNodeId, FailureNote], desired: ExpandedShape
-) -> dict[tuple[NodeGroupId, str], str]:
-    """Return the cause of the latest failure by group and provider, if any job lists providers."""
-    if not desired.provider_lists:
-        return {}
-    oldest_first = sorted(notes, key=lambda name: notes[name].at)
-    latest = {(group_of(name), notes[name].provider): notes[name] for name in oldest_first}
-    return {key: cause_of(note.reason) for key, note in latest.items()}
 
 
 def _with_trials(

@@ -1,7 +1,7 @@
 """Waits for a run from another process: until its nodes run, or its jobs have ended."""
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from math import inf
 from pathlib import Path
@@ -18,7 +18,7 @@ from cluster_reconciler.actors.control.api.jobs import (
     warm_machines,
     why_unsuccessful,
 )
-from cluster_reconciler.actors.control.api.reports import NodeView, RunEvent, RunStatus
+from cluster_reconciler.actors.control.api.reports import EntryView, NodeView, RunEvent, RunStatus
 from cluster_reconciler.actors.control.api.short_status import unlisted_in
 from cluster_reconciler.actors.control.client.connection import POLL_S, Connection
 from cluster_reconciler.actors.control.client.live import reader_of
@@ -244,6 +244,7 @@ def wait_after(
 
     deadline = time.monotonic() + (default if timeout is None else timeout).total_seconds()
     failures = RepeatedFailures(only_waits=True)
+    repeated: dict[str, str | None] = {}
     capacity = _CapacityWarnings(run, timeout)
     trials = Trials(run.progress)
     queued_at = inf
@@ -256,12 +257,12 @@ def wait_after(
         events = run.report_events(news)
         crash = trials.why_failed(status, events) if until_healthy else None
         why = why or crash
-        with_lists = {group.group for group in status.groups if group.providers}
-        # Another provider may serve a job with a list.  If none can, the run has stalled.
-        for event in (e for e in events if group_of(e.node or "") not in with_lists):
+        for event in events:
             # A job has its own count of tries, and may wait for the machine of another.
             if event.node not in jobs or (event.kind != "failed" and not is_under_way(status)):
-                why = why or failures.why_give_up(event)
+                group = group_of(event.node or "")
+                repeated[group] = repeated.get(group) or failures.why_give_up(event)
+        why = why or _why_unserved(repeated, status)
         if is_cut_short(status):
             return _outcome(run, _wait_for_jobs(run, news, timeout) or status)
         if status.finished and status.run.state in {"stopping", "ended"}:
@@ -285,6 +286,19 @@ def wait_after(
         if (left := deadline - time.monotonic()) <= 0:
             raise _late_start(status, until_healthy=until_healthy)
         time.sleep(min(pause, 2.0, left))
+
+
+def _why_unserved(causes: Mapping[str, str | None], status: RunStatus) -> str | None:
+    """Return the first of the groups' `causes` that no other listed provider may get around."""
+    served = {g.group for g in status.groups if any(map(_may_give_machine, g.providers))}
+    return next((cause for group, cause in causes.items() if cause and group not in served), None)
+
+
+def _may_give_machine(entry: EntryView) -> bool:
+    """Return whether an entry of a list of providers is neither set aside nor failing to create."""
+    if entry.state in {"full", "resting"}:
+        return bool(entry.waits_for) or not entry.last_error
+    return entry.state not in {"failing", "budget_spent"}
 
 
 def _why_stuck_between_passes(status: RunStatus) -> str | None:

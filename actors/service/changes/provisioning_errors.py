@@ -9,7 +9,7 @@ from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.system.text import listed, one_line
-from cluster_reconciler.decider.state import SET_ASIDE
+from cluster_reconciler.decider.state import SET_ASIDE, Availability
 from cluster_reconciler.messages import NodeGroupId, NodeIntent, NodeStage, Step, WaitKind
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.codes import FOR_CAPACITY
@@ -50,6 +50,8 @@ class ProvisioningErrors:
         self._reported: set[str] = set()
         self._refusing: set[_Entry] = set()
         """The entries that have refused a task, which may have moved on since."""
+        self._causes: set[tuple[int, str | None]] = set()
+        """Each cause of a refusal, with the shape's generation."""
         self._next_look = 0.0
         self._judged_at = 0.0
 
@@ -70,6 +72,7 @@ class ProvisioningErrors:
             old = self._errors.get(event.node)
             since = old.since if old else monotonic()
             generation = cluster.internals.generation
+            self._causes.add((generation, event.text))
             self._errors[event.node] = _ProvisioningError(
                 event.text, event.attempt, generation, since, event.step
             )
@@ -80,7 +83,7 @@ class ProvisioningErrors:
         The result is also None until the run has decided to carry on despite such errors.
         """
         blocked = self._blocked(status) if self.goes_on else {}
-        return _why(blocked) if blocked else None
+        return _why(blocked, status) if blocked else None
 
     def refused(self, status: ClusterStatus) -> set[str]:
         """Return the nodes whose request for a machine is refused until the user acts.
@@ -118,16 +121,23 @@ class ProvisioningErrors:
         self.goes_on |= any(node.ready or node.phase in {"setup", "finishing"} for node in others)
         if not self.goes_on:
             if groups & gangs or not _may_get_machine(status, groups):
-                self.refusal = _why(blocked)
+                self.refusal = _why(blocked, status)
             return
         if news := {n: error for n, error in blocked.items() if error.cause not in self._reported}:
             self._reported |= {error.cause for error in news.values()}
-            warn(f"{_why(news)}; the run goes on, and keeps asking")
+            warn(f"{_why(news, status)}; the run goes on, and keeps asking")
 
     def _note_refusing_entries(self, status: ClusterStatus) -> None:
         failing = self._failing(status)
         others = set()
-        refusing_now = set()
+        # A task may be refused and move on between two looks.
+        refusing_now: set[_Entry] = {
+            (status.generation, left.group, left.provider)
+            for left in status.entries
+            if left.state is Availability.RESTING
+            and (status.generation, left.last_error) in self._causes
+            and not left.running
+        }
         for node in status.nodes if status.entries else ():
             entry = status.generation, node.group, node.provider
             if node.node in failing and _is_of_attempt(failing[node.node], node):
@@ -187,11 +197,13 @@ def _is_of_attempt(error: _ProvisioningError, node: NodeStatus) -> bool:
     return node.attempt == error.attempt or has_recurred
 
 
-def _why(blocked: dict[str, _ProvisioningError]) -> str:
+def _why(blocked: dict[str, _ProvisioningError], status: ClusterStatus) -> str:
     alike: dict[str, list[str]] = {}
     for name, error in blocked.items():
         alike.setdefault(error.cause, []).append(name)
     cause, names = next(iter(alike.items()))
+    entries = (entry for entry in status.entries if entry.group == group_of(names[0]))
+    cause = "; ".join(f"{e.provider}: {e.last_error}" for e in entries if e.last_error) or cause
     return one_line(f"{listed(names)} {'gets' if len(names) == 1 else 'get'} no machine: {cause}")
 
 

@@ -167,3 +167,14 @@ def test_only_a_run_with_a_list_shows_its_spend_by_provider():
         "cost: about $3.00 spent ($2.00 on spot, $1.00 on demand); "
         "the budget ends the rentals in 1m"
     )
+
+
+def test_an_entry_keeps_its_error_after_its_only_task_has_failed_at_the_next_one():
+    world = world_of(1, wait=0)
+    for provider in world.providers:
+        provider.script.create().refuse(f"{provider.kind} is sold out", times=None)
+
+    world.run(600)
+
+    errors = [entry.last_error for entry in world.cluster.status().entries]
+    assert errors == ["lab is sold out", "cloud is sold out"]

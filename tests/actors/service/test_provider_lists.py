@@ -19,7 +19,6 @@ def write(shop, *entries, count=1, command="true"):
     (shop.user.folder / "cluster.toml").write_text(
         f"""name = "job"
         budget.total = 50
-        retry = {{ initial_delay = "20ms", max_delay = "200ms" }}
         [providers.shop]
         {table}
         [providers.other]
@@ -55,7 +54,8 @@ def test_a_run_ends_if_every_provider_refuses_it(user, shop, count):
     shop.knobs(quota=0)
     write(shop, SHOP, SHOP.replace("shop", "other"), count=count)
 
-    assert "the quota is used up" in user("up -d -y", 2)
+    cause = "the quota is used up; ask for more"
+    assert f"shop: {cause}; other: {cause}" in user("up -d -y", 2)
 
 
 def test_a_queued_task_that_may_run_on_this_computer_needs_it_to_stay_on(user, shop):

@@ -1,11 +1,17 @@
 """A start that gets no machine says so, and leaves the earlier results as they were."""
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from unittest.mock import Mock
 
 import pytest
 
-from cluster_reconciler.actors.control.api.reports import NodeView, RunInfo, RunStatus
+from cluster_reconciler.actors.control.api.reports import (
+    EntryView,
+    GroupView,
+    NodeView,
+    RunInfo,
+    RunStatus,
+)
 from cluster_reconciler.actors.control.client.waiting import wait_after
 from cluster_reconciler.actors.control.errors import NotReady
 from tests.kits.control.customer import shop
@@ -45,3 +51,26 @@ def test_a_start_does_not_wait_between_passes_for_a_job_that_never_starts():
 
     with pytest.raises(NotReady, match="t-0 waits for job 7"):
         wait_after(run, Mock(), None)
+
+
+@pytest.mark.parametrize(
+    ("last", "text"),
+    [
+        (EntryView("b", "resting", last_error="503"), "failed 5 times the same way"),
+        (EntryView("b", "closed"), "the time is up"),
+        (EntryView("b", "full", waits_for="a free GPU", last_error="503"), "the time is up"),
+    ],
+)
+def test_a_start_stops_waiting_for_a_list_only_if_all_its_providers_fail(last, text):
+    entries = EntryView("a", "full", last_error="503"), last
+    status = RunStatus(
+        RunInfo("r", "r", "", "running", None),
+        datetime.now(UTC),
+        groups=(GroupView("t", "a", 1, 1, 0, providers=entries),),
+        nodes=(NodeView("t-0", "t", "a", "starting", is_job=True),),
+    )
+    retries = [Mock(node="t-0", kind="retry", cause="503")] * 5
+    run = Mock(status=lambda: status, report_events=lambda _news: retries)
+
+    with pytest.raises(NotReady, match=text):
+        wait_after(run, Mock(), None, default=timedelta(0))
