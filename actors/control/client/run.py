@@ -7,7 +7,7 @@ from datetime import timedelta
 from functools import partial
 from io import BytesIO
 from pathlib import Path
-from typing import IO, TYPE_CHECKING
+from typing import IO
 
 from cluster_reconciler.actors.control import PARALLEL
 from cluster_reconciler.actors.control.api import protocol
@@ -37,6 +37,7 @@ from cluster_reconciler.actors.control.client.exec import (
     why_failed,
 )
 from cluster_reconciler.actors.control.client.live import LookUp, reader_of
+from cluster_reconciler.actors.control.client.port_forward import Forward
 from cluster_reconciler.actors.control.client.selection import current_project, find_run, rerun_of
 from cluster_reconciler.actors.control.errors import (
     CommandFailed,
@@ -53,9 +54,6 @@ from cluster_reconciler.executors import inside
 from cluster_reconciler.executors.durations import checked_timeout
 from cluster_reconciler.messages.matrix import rows_from
 from cluster_reconciler.messages.uncoded import is_not_understood
-
-if TYPE_CHECKING:
-    from cluster_reconciler.actors.control.client.port_forward import Forward
 
 Span = timedelta | float
 Location = str | os.PathLike[str]
@@ -479,13 +477,11 @@ class Run:
         *,
         local_port: int = 0,
         on_error: Callable[[str], None] = lambda _: None,
-    ) -> "Forward":
+    ) -> Forward:
         """Forward a port on 127.0.0.1, by default a free one, to this port of the node.
 
         When a connection fails, `on_error` is called with the reason, on another thread.
         """
-        from cluster_reconciler.actors.control.client.port_forward import Forward  # noqa: PLC0415
-
         return Forward(
             self._run, ClientSessions(self._run).only_node(node), port, local_port, on_error
         )

@@ -72,21 +72,8 @@ def judge_groups(document: Document, checked: Checked) -> None:
         _judge_join_after(document, path, group)
         judge_shell(document, path, group)
         judge_matrix(document, path, group)
-        if document.advises:
-            from cluster_reconciler.actors.shapes.checks import hidden_failures  # noqa: PLC0415
-
-            hidden_failures.judge_hidden_failures(document, path, group)
-            if group.matrix:
-                from cluster_reconciler.actors.shapes.checks import matrix_command  # noqa: PLC0415
-
-                matrix_command.judge_matrix_command(document, path, group)
-            from cluster_reconciler.actors.shapes.checks import launchers  # noqa: PLC0415
-
-            launchers.judge_launcher(document, path, group)
     if document.advises:
-        from cluster_reconciler.actors.shapes.checks import imports  # noqa: PLC0415
-
-        imports.judge_imports(document, checked)
+        _advise_on_commands(document, checked)
     _judge_names(document, checked.texts["group_id"])
     first: dict[str, Path] = {}
     for path, name in checked.texts["group_id"].items():
@@ -100,6 +87,23 @@ def judge_groups(document: Document, checked: Checked) -> None:
     for name in dict.fromkeys(("", *SHORT_FORMS, *long_keys, "output", "join_token_ref")):
         _judge_texts(document, checked.texts[name], lenient)
     judge_readiness(document, checked)
+
+
+def _advise_on_commands(document: Document, checked: Checked) -> None:
+    """Warn about probable mistakes in the groups' commands.  Few subcommands load these checks."""
+    from cluster_reconciler.actors.shapes.checks import (  # noqa: PLC0415
+        hidden_failures,
+        imports,
+        launchers,
+        matrix_command,
+    )
+
+    for path, group in checked.groups.items():
+        hidden_failures.judge_hidden_failures(document, path, group)
+        if group.matrix:
+            matrix_command.judge_matrix_command(document, path, group)
+        launchers.judge_launcher(document, path, group)
+    imports.judge_imports(document, checked)
 
 
 def _judge_short_forms(document: Document, path: Path, group: GroupTable) -> None:
