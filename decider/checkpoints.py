@@ -17,6 +17,7 @@ TRIED_MAX = 2
 """How many of the newest copies are tried.  If both fail, the cause lies elsewhere.  A third may be
 days older, and a passing failure would then cost all the work since.
 """
+_NEVER_SUSPECT = frozenset({Integrity.WHOLE, Integrity.DISPUTED_BEFORE_0_7})
 
 
 def with_new_copy(life: Life, new: Copy) -> Life:
@@ -57,7 +58,7 @@ def suspect_after(node: ManagedNode, life: Life) -> Suspect:
     "machine" means the files that a try has left on the machine, "copy" the copy that the machine
     started from, and "" none.
     """
-    is_whole = type(life.fetch) is Fetched and life.fetch.integrity is Integrity.WHOLE
+    is_whole = type(life.fetch) is Fetched and life.fetch.integrity in _NEVER_SUSPECT
     if is_whole or life.has_succeeded or not lifecycle_of(node).checkpoints:
         return ""
     has_ended = life.end is not None and life.end.cause is not EndCause.START and not life.is_setup
@@ -82,6 +83,8 @@ def is_passed_over(node: ManagedNode, life: Life, fetched: Fetched) -> bool:
         return False
     if integrity is Integrity.TORN:
         return True
+    if integrity is Integrity.DISPUTED_BEFORE_0_7:
+        return bool(life.saved_to)
     if integrity is Integrity.DISPUTED:  # It counts as progress, which makes it suspect.
         return bool(life.saved_to) and not may_fall_back(node)
     can_go_back = may_fall_back(node) and suspect_after(node, life)

@@ -247,11 +247,13 @@ class Integrity(StrEnum):
     """They are doubted, and nobody was watching the node during that save."""
     DISPUTED = auto()
     """The node doubts an unwatched save, but the reconciler finds it whole by its file times."""
+    DISPUTED_BEFORE_0_7 = auto()
+    """The same in an older trace or state file, where it yields to a copy and is never suspect."""
 
     @property
     def was_found_whole(self) -> bool:
         """Return whether the node or the reconciler has found the checkpoints complete."""
-        return self in {Integrity.WHOLE, Integrity.DISPUTED}
+        return self in {Integrity.WHOLE, Integrity.DISPUTED, Integrity.DISPUTED_BEFORE_0_7}
 
 
 @final
@@ -285,15 +287,17 @@ class Fetched(Struct, frozen=True, gc=False, tag=True):
     has_new_save: bool | UnsetType = UNSET
     """Says that the command has saved its checkpoints since it last started.
 
-    The reconciler fills it in, unless `is_cut` is False, which implies it.
+    The reconciler fills it in, unless the checkpoints are `WHOLE`, which implies it.
     """
 
     @property
     def integrity(self) -> Integrity:
-        """Return the state that the stored fields `is_cut` and `may_be_whole` stand for."""
+        """Return the state that `is_cut`, `may_be_whole` and `has_new_save` stand for."""
         is_doubted = self.may_be_whole is True
         if self.is_cut is True:
             return Integrity.DOUBTED if is_doubted else Integrity.TORN
+        if self.is_cut is False and is_doubted and self.has_new_save is not True:
+            return Integrity.DISPUTED_BEFORE_0_7
         if self.is_cut is False:
             return Integrity.DISPUTED if is_doubted else Integrity.WHOLE
         return Integrity.UNWATCHED if is_doubted else Integrity.UNKNOWN

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.runtime.saves import judged, kill_of
 from cluster_reconciler.decider.life import Ending, Life
 from cluster_reconciler.messages import EndCause, Fetched, LifeEnd
+from cluster_reconciler.messages.lives import Integrity
 from tests.kits.decider.lives_kit import World, job
 
 HOUR = timedelta(hours=1)
@@ -41,6 +42,8 @@ def test_a_save_counts_as_complete_only_if_the_kill_cannot_have_interrupted_it(
     os.utime(tmp_path / "ckpt", (0, time.time() - saved_s_ago))
 
     assert (judged(Fetched(1), str(tmp_path), node, kill).is_cut is False) == is_whole
+    unwatched = judged(Fetched(1, may_be_whole=True), str(tmp_path), node, kill)
+    assert unwatched.integrity is (Integrity.DISPUTED if is_whole else Integrity.UNWATCHED)
 
 
 @pytest.mark.usefixtures("quiet_log")

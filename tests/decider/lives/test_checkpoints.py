@@ -26,7 +26,7 @@ SHARING = {**KEYS, "restart_on": "new-machine"}
 GONE = NotFetched("its machine is gone")
 DOUBTED = Fetched(2, is_cut=True, may_be_whole=True)
 UNWATCHED = Fetched(2, may_be_whole=True)
-DISPUTED = Fetched(2, is_cut=False, may_be_whole=True)
+DISPUTED = Fetched(2, is_cut=False, may_be_whole=True, has_new_save=True)
 
 
 def save(world, folder, node="g-0"):
@@ -574,6 +574,16 @@ def test_a_gang_prefers_its_copy_to_an_unwatched_save_in_doubt(answer):
     fetches(world, answer)
 
     assert fail(world, 137)[1] == "/copy"
+
+
+def test_a_disputed_save_in_a_trace_of_version_0_6_still_yields_to_the_copy():
+    world = World(job(retries=9, **KEYS))
+    save(world, "/copy")
+
+    reach_wall_time(world, Fetched(2, is_cut=False, may_be_whole=True))
+
+    life = world.node("g-0").life
+    assert (life.resumes, life.suspect) == ("/copy", "")
 
 
 def test_a_gang_prefers_the_files_that_it_began_with_to_a_first_save_in_doubt():
