@@ -19,7 +19,7 @@ from cluster_reconciler.executors.copied_files import (
     run_git,
 )
 from cluster_reconciler.executors.named_inputs import above
-from cluster_reconciler.executors.origins import Commit
+from cluster_reconciler.executors.origins import PROJECT_COPY, Commit
 from cluster_reconciler.executors.redaction import patches
 from cluster_reconciler.executors.redaction.secret_references import (
     ReferenceUnresolved,
@@ -124,7 +124,7 @@ def commit_in(folder: str) -> Commit | None:
     if not any(os.path.exists(top / ".git") for top in (path, *path.parents)):
         return None
     with suppress(OSError, subprocess.SubprocessError):
-        lines = _git(str(path), *_STATUS).splitlines()
+        lines = _git(str(path), *_STATUS, f":(exclude,glob)**/{PROJECT_COPY}/**").splitlines()
         ids = [line.split()[-1].decode() for line in lines if line.startswith(b"# branch.oid ")]
         if ids and ids[0] != "(initial)":
             is_dirty = any(not line.startswith(b"#") for line in lines)

@@ -15,6 +15,7 @@ from cluster_reconciler.messages.records import JobRecord
 SCALARS = "scalars"
 """The file in a job's folder of logs that has the numbers found in that log."""
 SPARING_BYTES_MAX = 1_000_000
+_COMPARED_BYTES = 4096
 _PLAIN = re.compile(r"\w[\w.-]{0,99}", re.ASCII)
 
 
@@ -41,23 +42,44 @@ def keep_log(run: Path, home: str, job: JobRecord, *, is_sparing: bool = False) 
             _copy(f"{source}/{SCALARS}", f"{target}/{SCALARS}")
 
 
-def copy_to_project(start: StartRecord, project: str) -> None:
+def copy_to_project(start: StartRecord, project: str, jobs: list[JobRecord] | None = None) -> None:
     """Copy the records of a start with `scalars` but no outputs from the state directory.
 
     They stay out of `outputs/`, which such a run may create itself, or send to its nodes.
+    Nothing is linked, so that an edit in the project cannot reach the originals.  With `jobs`,
+    only their logs and listings are looked at, since a sweep may have thousands.
     """
     if any(start.outputs_to.values()) or not any(group.scalars for group in start.groups):
         return
     source = Path(state_home(project), RESULTS)
-    # These wait for the end, since a sweep may have thousands.
-    others = (f"logs/{start.id}/**/*", "listings/*", "patches/*", "software/*")
+    others = {f"logs/{start.id}/**/*", "listings/*"}
+    if jobs is not None:
+        others = {f"logs/{start.id}/output/{log_name(job.node)}/**/*" for job in jobs}
+        others |= {f"listings/{job.made_from.any_code}" for job in jobs}
     with suppress(OSError):  # The project may be read-only or gone, and the originals remain.
-        for pattern in (start.id + SUFFIX, *(others if start.ended_at else ())):
+        for pattern in (start.id + SUFFIX, *sorted(others), "patches/*", "software/*"):
             for file in filter(Path.is_file, source.glob(pattern)):
                 Path(project, PROJECT_COPY).mkdir(exist_ok=True)
                 target = Path(project, PROJECT_COPY, RESULTS, file.relative_to(source))
                 target.parent.mkdir(parents=True, exist_ok=True)
-                _link_if_longer(str(file), str(target))
+                _update(file, target)
+
+
+def _update(source: Path, target: Path) -> None:
+    """Bring a copy up to date.  If the source has only grown, copy just its new end."""
+    size = target.stat().st_size if target.exists() and not target.is_symlink() else 0
+    if source.name == SCALARS:  # Only this file is rewritten.
+        if size and source.read_bytes() == target.read_bytes():
+            return
+    elif size >= source.stat().st_size:
+        return
+    elif size:
+        with source.open("rb") as original, target.open("r+b") as copy:
+            original.seek(copy.seek(max(0, size - _COMPARED_BYTES)))
+            if (end := copy.read()) == original.read(len(end)):
+                shutil.copyfileobj(original, copy)
+                return
+    _copy(str(source), str(target))
 
 
 def _size_of(folder: str) -> int:
@@ -73,20 +95,16 @@ def _mirror(source: str, target: str) -> None:
         path = f"{target}/{entry.name}"
         if entry.is_dir():
             _mirror(entry.path, path)
-        else:
-            _link_if_longer(entry.path, path)
-
-
-def _link_if_longer(source: str, target: str) -> None:
-    if not os.path.exists(target) or os.path.getsize(target) < os.path.getsize(source):
-        try:
-            os.link(source, target)  # This takes no space, and later lines arrive by themselves.
-        except OSError:
-            _copy(source, target)
+        elif not os.path.exists(path) or os.path.getsize(path) < os.path.getsize(entry):
+            try:
+                os.link(entry, path)  # This takes no space, and later lines arrive by themselves.
+            except OSError:
+                _copy(entry.path, path)
 
 
 def _copy(source: str, target: str) -> None:
     try:
+        Path(f"{target}.new").touch(0o600)  # The source's mode is set only after the content.
         shutil.copy(source, f"{target}.new")
         os.replace(f"{target}.new", target)
     finally:

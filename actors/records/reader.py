@@ -387,13 +387,20 @@ def read(homes: Iterable[str], only: str = "") -> Records:
     distinct = {os.path.realpath(home): os.path.abspath(home) for home in homes}.values()
     copies = {home for home in distinct if os.path.basename(home) == origins.PROJECT_COPY}
     for home in sorted(distinct, key=copies.__contains__):
-        originals = {start + SUFFIX for start in starts if home in copies}  # A copy may lag.
+        originals = {file for files in sizes.values() if home in copies for file in files.items()}
         folder = f"{home}/{origins.RESULTS}"
         sizes[folder] = _files_in(folder, faults)
-        for name in sizes[folder]:
-            if name in originals or (only and not re.search(rf"\b{re.escape(only)}(\b|_)", name)):
+        for name, size in sizes[folder].items():
+            is_known = (name, size) in originals and name.removesuffix(SUFFIX) in starts
+            if is_known or (only and not re.search(rf"\b{re.escape(only)}(\b|_)", name)):
                 continue
             content = read_file(f"{folder}/{name}", None if only else kept, sharing)
+            if home in copies and (original := starts.get(name.removesuffix(SUFFIX))):
+                if not (content.start and content.start.ended_at):
+                    continue  # The copy may lag.
+                if original.record.ended_at:  # Only `cancel` adds to it, perhaps in a clone.
+                    jobs = content.jobs.values()
+                    content.jobs = {job.id: job for job in jobs if job.outcome == "cancelled"}
             faults += content.faults
             if not (content.start or content.jobs):
                 if not (content.faults or only):  # A run that is up may be about to fill its file.

@@ -162,10 +162,12 @@ class StartFiles:
         ids = [*self._jobs] if of_all else [*self._ended]
         self._ended = set()
         in_state = state_home(self.start.project)  # Logs would pile up there unseen.
+        own = []
         for job, home in map(self._jobs.__getitem__, ids):
             if job.start == self.start.id and home in self._files:
                 keep_log(self._store.parent, home, job, is_sparing=home == in_state)
-        copy_to_project(self.start, self.start.project)
+                own.append(job)
+        copy_to_project(self.start, self.start.project, None if of_all else own)
 
     def _write_software(self) -> None:
         from cluster_reconciler.actors.records import software  # noqa: PLC0415  # rarely needed

@@ -92,6 +92,8 @@ def _write(files: Iterable[tuple[Path, Iterable[bytes]]]) -> None:
         for path, blocks in files:
             path.parent.mkdir(parents=True, exist_ok=True)
             staged[path] = path.with_name(f".{path.name}.{os.getpid()}")
+            is_log = f"/{RESULTS}/logs/" in str(path)
+            staged[path].touch(0o600 if is_log else 0o666)
             with open(staged[path], "wb") as file:
                 file.writelines(blocks)
         sync_files([*map(str, staged.values())])

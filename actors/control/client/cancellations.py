@@ -15,10 +15,11 @@ from cluster_reconciler.actors.control.run_dir.recorded import (
 )
 from cluster_reconciler.actors.control.run_dir.results import with_accounts
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles, StoredSource, saved_source
-from cluster_reconciler.actors.records.homes import homes_for
+from cluster_reconciler.actors.records.homes import homes_for, state_home
 from cluster_reconciler.actors.records.logs import copy_to_project
 from cluster_reconciler.actors.records.reader import RecordedStart, Records
 from cluster_reconciler.actors.records.writer import RecordFile
+from cluster_reconciler.executors.origins import PROJECT_COPY
 from cluster_reconciler.messages import ShapeError
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.chosen_jobs import chosen_jobs
@@ -111,16 +112,21 @@ def _chosen(start: RecordedStart, words: Sequence[str]) -> list[JobRecord]:
 
 def _append(records: Records, start: RecordedStart, jobs: Iterable[JobRecord]) -> None:
     run = start.record
-    files = {home: RecordFile(home, run.id) for home in records.homes()}
+    homes = homes_for(run.outputs_to, start.project)
+    usual = state_home(start.project), f"{start.project}/{PROJECT_COPY}"
+    files = {home: RecordFile(home, run.id) for home in (*usual, *records.homes())}
     # Records are untrusted, so only files that the start has itself written are used.
     files = {home: file for home, file in files.items() if os.path.isfile(file.path)}
-    homes = homes_for(run.outputs_to, start.project)
+    # Without outputs, the original and the project's copy each have all groups, and may be alone.
+    whole = [] if any(run.outputs_to.values()) else [*files.values()]
+    whole = [file for file in whole if os.access(file.path, os.W_OK)]
     for job in jobs:
         home = records.home_of(job) if job.id in start.jobs else homes[job.group]
-        if home not in files:
+        if not whole and home not in files:
             cause = f"the records of {job.group} in {home} are missing"
             raise RequestRefused(f"{cause}; repeat the command after `up -d --keep --resume`")
-        files[home].add(job)
+        for file in whole or [files[home]]:
+            file.add(job)
     for file in files.values():
         try:
             file.sync()

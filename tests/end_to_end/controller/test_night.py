@@ -93,6 +93,8 @@ def test_printed_numbers_come_home_also_from_a_run_without_outputs(laptop):
 
     assert "0.25" in laptop("results", "--all").stdout
     assert [*laptop.project.glob(".cluster-results/.results/*.jsonl")]
+    logs = laptop.project.glob(".cluster-results/.results/logs/*/output/*/*")
+    assert {log.stat().st_mode & 0o777 for log in logs} == {0o600}
     laptop.write("cluster.toml", shape.replace("scalars.loss", "scalars.error"))
     assert json.loads(laptop("results", "--json").stdout)["rows"][0]["error"] == 0.25
 
