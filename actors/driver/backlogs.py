@@ -113,7 +113,7 @@ class Backlogs:
         self._moments = []
         for name in desired.provider_lists:
             judge = self._judges[name]
-            old = state.backlogs.get(name, Backlog())
+            old = state.backlogs.get(name) or Backlog()
             judged = replace(
                 old,
                 failing=judge.failing(),

@@ -31,6 +31,8 @@ def news_of_providers(
     group: str, old: Backlog, new: Backlog, judge: ProviderJudge
 ) -> Iterator[tuple[EventKind, str]]:
     """Yield an event for each provider that has just been set aside, or taken back."""
+    if not (old.failing or new.failing):
+        return
     for provider in new.entries:
         was_set_aside = _is_set_aside(provider, old)
         if _is_set_aside(provider, new) and not was_set_aside:

@@ -12,6 +12,7 @@ Only the tasks that have an attempt are examined, so a long queue costs nothing.
 which jobs fail see `failing_providers.py`.
 """
 
+from collections import defaultdict
 from collections.abc import Iterator
 from datetime import datetime, timedelta
 from operator import attrgetter
@@ -58,6 +59,7 @@ REST_MAX = timedelta(minutes=8)
 IDLE_MAX = timedelta(minutes=5)
 """How long a job may have no machine at all before it uses a provider in `Backlog.suspect`."""
 _DOUBLINGS_MAX = 20
+_BY_AGE = attrgetter("attempt")
 
 
 class BacklogStep(Struct, frozen=True, gc=False):
@@ -173,10 +175,12 @@ class _Entry:
         self.provider = listed.provider
         self.parallel = listed.parallel
         self.wait = listed.wait
-        self.attempts = [task for task in attempts if task.record.desired.provider == self.provider]
-        self.waiting = [task for task in self.attempts if lacks_machine(task)]
+        self.attempts = attempts
+        self.waiting = sorted(filter(lacks_machine, attempts), key=_BY_AGE)
         self.asking = [task for task in self.waiting if is_live(task) or has_ambiguous_create(task)]
         """The waiting tasks whose request may still bring a machine, the oldest first."""
+        self.refusals = [*map(_refused_at, self.asking)]
+        """The time from which each of those requests shows that the provider is full."""
         self.machines = len(self.attempts) - len(self.waiting)
         self.rest = rest if rest is not None and rest.machines == self.machines else None
         # An attempt that ends without a machine cannot stay to show that the provider is full.
@@ -224,12 +228,14 @@ class _Survey:
         now: datetime,
     ) -> None:
         group = desired.lives[name]
-        attempts = [observed.nodes[task] for task in groups.slotted[name]]
-        attempts.sort(key=attrgetter("attempt"))
+        attempts: defaultdict[ProviderKind, list[ManagedNode]] = defaultdict(list)
+        for node_id in groups.slotted[name]:
+            attempt = observed.nodes[node_id]
+            attempts[attempt.record.desired.provider].append(attempt)
         self._old = old
         self._now = now
         self._entries = [
-            _Entry(listed, attempts, old.rests.get(listed.provider), now)
+            _Entry(listed, attempts[listed.provider], old.rests.get(listed.provider), now)
             for listed in group.providers
         ]
         self._queued = _count_queued(name, groups, observed, desired)
@@ -241,7 +247,7 @@ class _Survey:
         self._out_of_budget = desired.out_of_budget
         is_idle = old.suspect and not any(entry.machines for entry in self._entries)
         self._idle_since = (old.idle_since or now) if is_idle else None
-        self._set_aside = self._blamed({*group.provider_names} - desired.out_of_budget)
+        self._set_aside = self._blamed({e.provider for e in self._entries} - desired.out_of_budget)
         self._states = {entry.provider: self._state_of(entry) for entry in self._entries}
         if old.doubted and self._has_witness():
             self._set_aside |= old.doubted
@@ -273,16 +279,17 @@ class _Survey:
     def _state_of(self, entry: _Entry) -> EntryState:
         """Return whether the entry takes a task, or else the first reason why it does not."""
         now = self._now
-        opens_at = self._opens_at(entry)
         if entry.provider in self._out_of_budget:
             return EntryState(Availability.BUDGET_SPENT)
         if entry.provider in self._set_aside:
             return EntryState(Availability.FAILING)
-        if entry.wait and (opens_at is None or opens_at > now):
-            return EntryState(Availability.CLOSED, opens_at)
+        if entry.wait:
+            opens_at = self._opens_at(entry)
+            if opens_at is None or opens_at > now:
+                return EntryState(Availability.CLOSED, opens_at)
         if self._since and entry.rest and entry.rest.until > now:
             return EntryState(Availability.RESTING, entry.rest.until)
-        if any(_refused_at(task) <= now for task in entry.asking):
+        if entry.refusals and min(entry.refusals) <= now:
             return EntryState(Availability.FULL)
         if entry.parallel is not None and entry.places() <= 0:
             return EntryState(Availability.AT_LIMIT)
@@ -378,7 +385,8 @@ class _Survey:
     def moments(self) -> Iterator[datetime]:
         """Yield the times at which a provider's state may change, or a task may move."""
         yield from (state.until for state in self._states.values() if state.until)
-        yield from (_refused_at(task) for entry in self._entries for task in entry.asking)
+        for entry in self._entries:
+            yield from entry.refusals
         yield from (at for _, at in self._possible_moves())
         yield from self._moves_under_way()
         if self._idle_since is not None:

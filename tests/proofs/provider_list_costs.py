@@ -121,15 +121,22 @@ def planning(turns):
     lengths = [chance.uniform(0.5, 1.5) for _ in range(10_000)]
     sweeps = [Sweep(lengths, is_listed=True), Sweep(lengths, is_listed=False)]
 
-    def milliseconds(sweep):
+    for sweep in sweeps:
         sweep.seconds_until(MACHINES)
-        sweep.driver_s = 0.0
-        sweep.seconds_until(sweep.ended + 200)
-        return sweep.driver_s / 200 * 1000
+
+    def milliseconds():
+        """Alternate every ten tasks, so that a change in the machine's speed affects both."""
+        ended = {sweep: sweep.ended for sweep in sweeps}
+        for sweep in sweeps:
+            sweep.driver_s = 0.0
+        for tasks in range(10, 201, 10):
+            for sweep in sweeps:
+                sweep.seconds_until(ended[sweep] + tasks)
+        return [1000 * sweep.driver_s / (sweep.ended - ended[sweep]) for sweep in sweeps]
 
     ratios = []
     for _ in range(turns):
-        listed, single = map(milliseconds, sweeps)
+        listed, single = milliseconds()
         print(f"  for each job: three providers {listed:.2f} ms, one provider {single:.2f} ms")
         ratios.append(listed / single)
     return statistics.median(ratios)
