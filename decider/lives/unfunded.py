@@ -3,7 +3,7 @@
 See "Money" in docs/design.md.
 """
 
-from datetime import datetime
+from datetime import datetime, timedelta
 from graphlib import TopologicalSorter
 
 from msgspec.structs import replace
@@ -21,6 +21,9 @@ from cluster_reconciler.decider.state import (
     owes_result,
 )
 from cluster_reconciler.messages import NodeGroupId, RetryPolicy
+
+LAST_FETCH_SHARE = 1 / 4
+"""The part of the margin that a failing stop leaves to the fetch, beyond the fetch's estimate."""
 
 
 def with_time_to_stop(
@@ -40,6 +43,8 @@ def with_time_to_stop(
     _, margin_ends = budget_step(observed.account, desired.shape, now)
     if not (may_be_repeated and margin_ends and task.pending and task.cancel_deadline):
         return task
+    if owes_outputs(task) and (stop := observed.account.stop):
+        margin_ends -= stop.margin * LAST_FETCH_SHARE + timedelta(seconds=observed.account.fetch_s)
     next_try = later(task.pending.deadline, 2 * retry.max_delay)  # Twice, because of the jitter.
     return replace(task, cancel_deadline=max(task.cancel_deadline, min(next_try, margin_ends)))
 

@@ -331,3 +331,15 @@ def test_a_machine_that_never_tells_its_result_is_destroyed_within_the_total(out
     world.run(2 * HOUR)
 
     assert world.cloud.cost <= 1
+
+
+def test_a_machine_that_never_tells_its_result_still_gives_its_checkpoint():
+    world = Mixed(sweep(outputs=("model",), checkpoints=("model",)))
+    world.cloud.script.stop().fail(ProviderError("no answer"), times=None)
+    world.slow(world.cloud.script.fetch(), 40)
+    world.exit("g-0")
+
+    world.run(2 * HOUR)
+
+    assert world.node("g-1").life.resumes == "/results/g-1"
+    assert world.cloud.cost <= 1
