@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.membership import with_verdict_waits
 from cluster_reconciler.actors.reports.gangs import gang_warnings
+from cluster_reconciler.actors.reports.provider_lists import EntryError
 from cluster_reconciler.actors.reports.status import ClusterStatus, FailureNote, cluster_status
 from cluster_reconciler.actors.reports.unlisted import NONE_UNLISTED, Unlisted, to_count
 from cluster_reconciler.decider import ClusterState, ExpandedShape, RetryPolicy
@@ -30,7 +31,7 @@ class Moment(Struct, frozen=True, dict=True):
     is_exhausted: bool
     """Whether the run has used up its attempt ids."""
     failures: Mapping[LogicalNodeId, FailureNote]
-    provider_errors: Mapping[tuple[NodeGroupId, str], str]
+    provider_errors: Mapping[tuple[NodeGroupId, str], EntryError]
     restarts: Mapping[LogicalNodeId, int]
     exit_codes: Mapping[LogicalNodeId, int]
     costs: Mapping[LogicalNodeId, float]

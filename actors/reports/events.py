@@ -21,6 +21,7 @@ from cluster_reconciler.actors.reports.life_events import (
 )
 from cluster_reconciler.actors.reports.location import host_name
 from cluster_reconciler.actors.reports.money import why_blocked
+from cluster_reconciler.actors.reports.provider_lists import EntryError
 from cluster_reconciler.actors.reports.reasons import cause_of as cause_of  # noqa: PLC0414
 from cluster_reconciler.actors.reports.reasons import (
     failure_news,
@@ -38,6 +39,7 @@ from cluster_reconciler.decider import (
     ManagedNode,
     ReconcilePlan,
 )
+from cluster_reconciler.decider.lives.backlog import lacks_machine
 from cluster_reconciler.decider.lives.groups import is_exhausted
 from cluster_reconciler.decider.state import (
     ACTIVE,
@@ -50,6 +52,7 @@ from cluster_reconciler.messages import (
     BootstrapFailed,
     BootstrapStage,
     ClusterShape,
+    CreateDeferred,
     HostEndpoint,
     LogicalNodeId,
     NodeAttemptId,
@@ -58,6 +61,8 @@ from cluster_reconciler.messages import (
     NodeObservation,
     NodeRecord,
     NodeStage,
+    OperationFailed,
+    OperationSucceeded,
     Step,
     WaitKind,
 )
@@ -245,7 +250,7 @@ class NodeHistory:
 
     def __init__(self) -> None:
         self.failures: dict[LogicalNodeId, FailureNote] = {}
-        self.provider_errors: dict[tuple[NodeGroupId, str], str] = {}
+        self.provider_errors: dict[tuple[NodeGroupId, str], EntryError] = {}
         """The latest failure by group and provider, which stays when its task moves on."""
         self.restarts: dict[LogicalNodeId, int] = {}
         self.exit_codes: dict[LogicalNodeId, int] = {}
@@ -265,6 +270,12 @@ class NodeHistory:
         for key in [key for key in self.totals if key[0] not in groups]:
             del self.totals[key]
 
+    def forget_repaired(self, edited: Collection[str]) -> None:
+        """Drop the errors that a new shape may end: all refusals, and those of `edited` entries."""
+        for (group, provider), error in self.provider_errors.copy().items():
+            if provider in edited or not error.had_machine:
+                del self.provider_errors[group, provider]
+
     def add_cost(self, node_id: LogicalNodeId, cost: float | None) -> None:
         """Add `cost`, in US dollars, to the total that the node has spent on machines."""
         if cost is not None:
@@ -279,6 +290,8 @@ class NodeHistory:
         cause: NodeObservation | None = None,
     ) -> list[ClusterEvent]:
         """Record a node's change, and return the events that describe it."""
+        if self.provider_errors and old and new and _is_sound_answer(old, new, cause):
+            self.provider_errors.pop((new.record.group_id, new.record.desired.provider), None)
         if (
             old is not None
             and new is not None
@@ -313,7 +326,12 @@ class NodeHistory:
                 reason = new.retry.last_error or event.text
                 unseen = _unseen_machine(old.record) if old and event.kind is _FAILED else None
                 provider = new.record.desired.provider
-                self.provider_errors[new.record.group_id, provider] = cause_of(reason)
+                needs_user = type(cause) is OperationFailed and cause.error.needs_user
+                self.provider_errors[new.record.group_id, provider] = EntryError(
+                    cause_of(reason),
+                    had_machine=new.life is None or not lacks_machine(new),
+                    needs_user=needs_user and new.record.connection is None,
+                )
                 self.failures[node_id] = FailureNote(
                     at, new.attempt, reason, event.exit_code, event.host, unseen, provider
                 )
@@ -332,6 +350,13 @@ class NodeHistory:
         failure, life = self.failures.get(old.record.logical_node_id), old.life
         has_failed = failure is not None and failure.attempt == old.attempt
         return has_failed or life is None or life.has_run or life.end is not None
+
+
+def _is_sound_answer(old: ManagedNode, new: ManagedNode, cause: NodeObservation | None) -> bool:
+    """Return whether the node's provider has just accepted its order, or said that it is full."""
+    if type(cause) is OperationSucceeded and type(cause.outcome) is CreateDeferred:
+        return cause.outcome.is_full
+    return old.record.lease is None and new.record.lease is not None
 
 
 def _exit_code(old: ManagedNode, new: ManagedNode, cause: NodeObservation | None) -> int | None:

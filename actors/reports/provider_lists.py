@@ -24,6 +24,14 @@ from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.group import ListedProvider
 
 
+class EntryError(Struct, frozen=True, gc=False):
+    """The latest failure of a job's task at one provider."""
+
+    cause: str
+    had_machine: bool
+    needs_user: bool
+
+
 class EntryStatus(Struct, frozen=True, gc=False):
     """The status of one entry in a job's list of providers."""
 
@@ -39,17 +47,19 @@ class EntryStatus(Struct, frozen=True, gc=False):
     waiting: tuple[LogicalNodeId, ...]
     """The other tasks that it holds, beginning with those that have no machine yet."""
     last_error: str | None
-    """The latest error of a task here, which may be over."""
+    """The latest error of a task here.  If the entry is full, it is about getting a machine."""
     waits_for: str | None = None
     """What the first of the `waiting` tasks waits for, in the provider's own words."""
     job_limit: int | None = None
     """The job's own `parallel`, if its tasks have reached it."""
+    needs_user: bool = False
+    """Whether the provider gives no machine until the user acts."""
 
 
 def entry_statuses(
     state: ClusterState,
     desired: ExpandedShape,
-    errors: Mapping[tuple[NodeGroupId, str], str],
+    errors: Mapping[tuple[NodeGroupId, str], EntryError],
     now: datetime,
 ) -> Iterator[EntryStatus]:
     """Yield the status of every entry.  `errors` has the latest error by group and provider."""
@@ -60,6 +70,8 @@ def entry_statuses(
         for entry in entries.values():
             here = [node.record for node in held if node.record.desired.provider == entry.provider]
             decided = _state_of(entry, name, state)
+            error = errors.get((name, entry.provider))
+            is_full = decided.availability in {Availability.FULL, Availability.RESTING}
             yield EntryStatus(
                 group=name,
                 provider=entry.provider,
@@ -69,7 +81,8 @@ def entry_statuses(
                 opens_in=_time_until(decided.until, now) if decided.until else None,
                 running=tuple(task.logical_node_id for task in here if task.ready),
                 waiting=tuple(task.logical_node_id for task in here if not task.ready),
-                last_error=errors.get((name, entry.provider)),
+                last_error=error.cause if error and not (is_full and error.had_machine) else None,
+                needs_user=error is not None and error.needs_user,
                 job_limit=limit if limit and len(held) >= limit else None,
             )
 

@@ -17,7 +17,7 @@ from cluster_reconciler.actors.reports import location
 from cluster_reconciler.actors.reports.changes import Changes, Stall, on_trial
 from cluster_reconciler.actors.reports.life_status import LifeStatuses
 from cluster_reconciler.actors.reports.money import spend_of, wait_for_budget
-from cluster_reconciler.actors.reports.provider_lists import EntryStatus, entry_statuses
+from cluster_reconciler.actors.reports.provider_lists import EntryError, EntryStatus, entry_statuses
 from cluster_reconciler.actors.reports.unlisted import NONE_UNLISTED, Unlisted
 from cluster_reconciler.actors.reports.waits import (
     NO_WAIT,
@@ -300,7 +300,7 @@ def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
     warnings: tuple[str, ...] = (),
     retry: RetryPolicy = RetryPolicy(),  # noqa: B008 - frozen
     unlisted: Unlisted = NONE_UNLISTED,
-    provider_errors: Mapping[tuple[NodeGroupId, str], str] = {},
+    provider_errors: Mapping[tuple[NodeGroupId, str], EntryError] = {},
 ) -> ClusterStatus:
     """Build the status of the cluster and its nodes from the observed `state` and `desired` shape.
 

@@ -6,23 +6,19 @@ from time import monotonic
 from msgspec import Struct
 
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
+from cluster_reconciler.actors.reports.provider_lists import EntryStatus
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.system.text import listed, one_line
-from cluster_reconciler.decider.state import SET_ASIDE, Availability
+from cluster_reconciler.decider.state import SET_ASIDE
 from cluster_reconciler.messages import NodeGroupId, NodeIntent, NodeStage, Step, WaitKind
 from cluster_reconciler.messages.addresses import group_of
-from cluster_reconciler.messages.codes import FOR_CAPACITY
 
 GRACE_S = 2.0
 """The seconds to wait after a node is refused a machine before deciding whether to end the run, in
 case other nodes get one.
 """
 LOOK_S = 0.5
-
-
-_Entry = tuple[int, NodeGroupId, str]
-"""One provider in a job's list: the shape's generation, the job and the provider."""
 
 
 class _ProvisioningError(Struct, frozen=True):
@@ -48,10 +44,6 @@ class ProvisioningErrors:
         """The reason why the run must end, or None if it can continue."""
         self._errors: dict[str, _ProvisioningError] = {}
         self._reported: set[str] = set()
-        self._refusing: set[_Entry] = set()
-        """The entries that have refused a task, which may have moved on since."""
-        self._causes: set[tuple[int, str | None]] = set()
-        """Each cause of a refusal, with the shape's generation."""
         self._next_look = 0.0
         self._judged_at = 0.0
 
@@ -72,7 +64,6 @@ class ProvisioningErrors:
             old = self._errors.get(event.node)
             since = old.since if old else monotonic()
             generation = cluster.internals.generation
-            self._causes.add((generation, event.text))
             self._errors[event.node] = _ProvisioningError(
                 event.text, event.attempt, generation, since, event.step
             )
@@ -104,7 +95,6 @@ class ProvisioningErrors:
             return
         self._next_look, before = monotonic() + LOOK_S, self._errors.copy()
         status = cluster.status(details=False)
-        self._note_refusing_entries(status)
         blocked = self._blocked(status)
         # The next provider's refusal is no new event if it has the same words.
         for name in before.keys() - blocked.keys() - _seeking_in_lists(status):
@@ -127,39 +117,11 @@ class ProvisioningErrors:
             self._reported |= {error.cause for error in news.values()}
             warn(f"{_why(news, status)}; the run goes on, and keeps asking")
 
-    def _note_refusing_entries(self, status: ClusterStatus) -> None:
-        failing = self._failing(status)
-        others = set()
-        # A task may be refused and move on between two looks.
-        refusing_now: set[_Entry] = {
-            (status.generation, left.group, left.provider)
-            for left in status.entries
-            if left.state is Availability.RESTING
-            and (status.generation, left.last_error) in self._causes
-            and not left.running
-        }
-        for node in status.nodes if status.entries else ():
-            entry = status.generation, node.group, node.provider
-            if node.node in failing and _is_of_attempt(failing[node.node], node):
-                refusing_now.add(entry)
-            elif _has_machine(node) or node.wait_kind in FOR_CAPACITY:
-                others.add(entry)
-        self._refusing = (self._refusing - others) | refusing_now
-
     def _blocked(self, status: ClusterStatus) -> dict[str, _ProvisioningError]:
         """Return the errors of the nodes that no other provider may serve."""
-        served = self._served_lists(status)
+        served = {entry.group for entry in status.entries if _may_serve(entry)}
         failing = self._failing(status)
         return {name: error for name, error in failing.items() if group_of(name) not in served}
-
-    def _served_lists(self, status: ClusterStatus) -> set[NodeGroupId]:
-        """Return the jobs that list a provider which has not refused them, and is not set aside."""
-        return {
-            entry.group
-            for entry in status.entries
-            if (status.generation, entry.group, entry.provider) not in self._refusing
-            and entry.state not in SET_ASIDE
-        }
 
     def _failing(self, status: ClusterStatus) -> dict[str, _ProvisioningError]:
         errors = self._errors.copy()
@@ -177,6 +139,10 @@ class ProvisioningErrors:
         return blocked
 
 
+def _may_serve(entry: EntryStatus) -> bool:
+    return entry.state not in SET_ASIDE and (bool(entry.running) or not entry.needs_user)
+
+
 def _is_asking(node: NodeStatus) -> bool:
     """Return whether the node is requesting a machine, or is between two such requests."""
     # From the end of its backoff until the driver's next cycle, a node has no wait.
@@ -189,12 +155,6 @@ def _seeking_in_lists(status: ClusterStatus) -> set[str]:
     jobs = {entry.group for entry in status.entries}
     tasks = (node for node in status.nodes if node.group in jobs and node.desired)
     return {task.node for task in tasks if not (task.result or _has_machine(task))}
-
-
-def _is_of_attempt(error: _ProvisioningError, node: NodeStatus) -> bool:
-    """Return whether the error is from the task's present provider, not from one it has left."""
-    has_recurred = node.last_error_attempt == node.attempt and node.last_error == error.cause
-    return node.attempt == error.attempt or has_recurred
 
 
 def _why(blocked: dict[str, _ProvisioningError], status: ClusterStatus) -> str:

@@ -15,7 +15,8 @@ from cluster_reconciler.actors.reports.provider_lists import entry_text
 from cluster_reconciler.actors.runtime.monitors.notices import ProviderNotices
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.executors import MemoryProvider
-from cluster_reconciler.executors.provider import Wait
+from cluster_reconciler.executors.machines import NoRoom, Throttled
+from cluster_reconciler.executors.provider import ProviderError, Wait
 from cluster_reconciler.messages import Step, WaitKind
 from cluster_reconciler.messages.group import ListedProvider
 
@@ -178,3 +179,48 @@ def test_an_entry_keeps_its_error_after_its_only_task_has_failed_at_the_next_one
 
     errors = [entry.last_error for entry in world.cluster.status().entries]
     assert errors == ["lab is sold out", "cloud is sold out"]
+
+
+def lab_of(world):
+    return world.cluster.status().entries[0]
+
+
+def refused_by_the_lab(wait):
+    world = world_of(1, wait=wait)
+    world.providers[0].script.create().fail(ProviderError("no key", needs_user=True), times=None)
+    world.run(5)
+    assert lab_of(world).last_error == "no key"
+    return world
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_an_entry_loses_its_error_when_its_provider_answers_again(is_full):
+    world = refused_by_the_lab(wait=1800)
+
+    world.providers[0].script.clear()
+    if is_full:
+        world.providers[0].script.create().fail(NoRoom("full", retry_after=10), times=None)
+    world.run(300)
+
+    assert lab_of(world).last_error is None
+
+
+def test_an_edit_ends_the_refusal_of_an_entry():
+    world = refused_by_the_lab(wait=0)
+
+    world.cluster.update_desired(replace(world.cluster.shape, generation=2))
+    world.run(1)
+
+    assert lab_of(world).last_error is None
+    assert not lab_of(world).needs_user
+
+
+def test_a_failed_command_is_not_why_an_entry_gives_no_machine():
+    world = world_of(2)
+    world.run(5)
+    world.providers[0].script.create().fail(Throttled("too fast", retry_after=10), times=None)
+
+    world.end_command("t-0", 1)
+    world.run(60)
+
+    assert (lab_of(world).state, lab_of(world).last_error) == ("full", None)
