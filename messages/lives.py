@@ -248,7 +248,9 @@ class Integrity(StrEnum):
     DISPUTED = auto()
     """The node doubts an unwatched save, but the reconciler finds it whole by its file times."""
     DISPUTED_BEFORE_0_7 = auto()
-    """The same in an older trace or state file, where it yields to a copy and is never suspect."""
+    """A release before 0.7 has recorded a `DISPUTED` save.  As in that release, an earlier copy is
+    preferred to it, and it is never blamed for a failure.
+    """
 
     @property
     def was_found_whole(self) -> bool:

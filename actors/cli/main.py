@@ -134,8 +134,10 @@ def _run(
 
 
 def _forwarding(words: list[str], options: Options) -> Verb | None:
-    if "run" not in options and options.verb not in {"ps", "gc", "doctor", "offers"}:
-        return None  # No controller has a part in it.
+    """Return the function that forwards this subcommand to a controller, or None to run it here."""
+    may_involve_controller = "run" in options or options.verb in {"ps", "gc", "doctor", "offers"}
+    if not may_involve_controller:
+        return None
     from cluster_reconciler.actors.cli.controller.route import verb_for  # noqa: PLC0415  # slow
 
     return verb_for(words, options)

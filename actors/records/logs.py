@@ -1,4 +1,4 @@
-"""Keeps the logs of jobs beside their records, and copies both from the state directory."""
+"""Keeps the logs of jobs beside their records, and copies both into a project without outputs."""
 
 import os
 import re
@@ -66,7 +66,10 @@ def copy_to_project(start: StartRecord, project: str, jobs: list[JobRecord] | No
 
 
 def _update(source: Path, target: Path) -> None:
-    """Bring a copy up to date.  If the source has only grown, copy just its new end."""
+    """Bring a copy up to date.  If the source has only grown, copy just its new end.
+
+    Except for `SCALARS`, a copy that is at least as long as its source is left as it is.
+    """
     size = target.stat().st_size if target.exists() and not target.is_symlink() else 0
     if source.name == SCALARS:  # Only this file is rewritten.
         if size and source.read_bytes() == target.read_bytes():

@@ -377,6 +377,10 @@ def read(homes: Iterable[str], only: str = "") -> Records:
     """Read the job records in these outputs folders.
 
     Each start of a run has its own file.  Pass a start's id as `only` to skip the others.
+
+    A project's copy (`PROJECT_COPY`) is read last, and supplies the starts that have no original.
+    Beside an original, it counts only if it differs in size and records the end of the run.  If
+    both record the end, it adds only cancellations.
     """
     starts: dict[str, RecordedStart] = {}
     faults: list[str] = []
@@ -387,18 +391,21 @@ def read(homes: Iterable[str], only: str = "") -> Records:
     distinct = {os.path.realpath(home): os.path.abspath(home) for home in homes}.values()
     copies = {home for home in distinct if os.path.basename(home) == origins.PROJECT_COPY}
     for home in sorted(distinct, key=copies.__contains__):
-        originals = {file for files in sizes.values() if home in copies for file in files.items()}
+        is_copy = home in copies
+        seen = {file for files in sizes.values() for file in files.items()} if is_copy else set()
         folder = f"{home}/{origins.RESULTS}"
         sizes[folder] = _files_in(folder, faults)
         for name, size in sizes[folder].items():
-            is_known = (name, size) in originals and name.removesuffix(SUFFIX) in starts
-            if is_known or (only and not re.search(rf"\b{re.escape(only)}(\b|_)", name)):
+            if only and not re.search(rf"\b{re.escape(only)}(\b|_)", name):
+                continue
+            original = starts.get(name.removesuffix(SUFFIX)) if is_copy else None
+            if original and (name, size) in seen:
                 continue
             content = read_file(f"{folder}/{name}", None if only else kept, sharing)
-            if home in copies and (original := starts.get(name.removesuffix(SUFFIX))):
+            if original:
                 if not (content.start and content.start.ended_at):
-                    continue  # The copy may lag.
-                if original.record.ended_at:  # Only `cancel` adds to it, perhaps in a clone.
+                    continue  # The copy may be older than the original.
+                if original.record.ended_at:  # `cancel` may have run in a clone of the project.
                     jobs = content.jobs.values()
                     content.jobs = {job.id: job for job in jobs if job.outcome == "cancelled"}
             faults += content.faults
@@ -408,7 +415,7 @@ def read(homes: Iterable[str], only: str = "") -> Records:
                     faults.append(printable(f"{cause}; restore the file, or delete it"))
                 continue
             record = content.start or _guessed_start(name, [*content.jobs.values()])
-            project = absolute(".." if home in copies else record.project or ".", home)
+            project = absolute(".." if is_copy else record.project or ".", home)
             start = starts.setdefault(record.id, RecordedStart(record, project, {}))
             for job in content.jobs.values():
                 is_elsewhere = job.id in start.jobs and job_homes[job.id] != home

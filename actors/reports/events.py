@@ -271,7 +271,10 @@ class NodeHistory:
             del self.totals[key]
 
     def forget_repaired(self, edited: Collection[str]) -> None:
-        """Drop the errors that a new shape may end: all refusals, and those of `edited` entries."""
+        """Drop the providers' errors that a new shape may have repaired.
+
+        Those are all failures to get a machine, and any error at one of the `edited` providers.
+        """
         for (group, provider), error in self.provider_errors.copy().items():
             if provider in edited or not error.had_machine:
                 del self.provider_errors[group, provider]

@@ -25,11 +25,13 @@ from cluster_reconciler.messages.group import ListedProvider
 
 
 class EntryError(Struct, frozen=True, gc=False):
-    """The latest failure of a job's task at one provider."""
+    """Records the latest failure among a job's tasks at one provider."""
 
     cause: str
     had_machine: bool
+    """Whether the task had got a machine.  If so, this is not why the provider gives none."""
     needs_user: bool
+    """Whether a call failed before the machine had an address, and will until the user acts."""
 
 
 class EntryStatus(Struct, frozen=True, gc=False):
@@ -47,7 +49,7 @@ class EntryStatus(Struct, frozen=True, gc=False):
     waiting: tuple[LogicalNodeId, ...]
     """The other tasks that it holds, beginning with those that have no machine yet."""
     last_error: str | None
-    """The latest error of a task here.  If the entry is full, it is about getting a machine."""
+    """The latest error of a task here.  If full or resting, only a failure to get a machine."""
     waits_for: str | None = None
     """What the first of the `waiting` tasks waits for, in the provider's own words."""
     job_limit: int | None = None

@@ -68,7 +68,8 @@ def judged(
             is_new = saved > life.began_at.timestamp()
             is_undecided = fetched.integrity in {Integrity.UNKNOWN, Integrity.UNWATCHED}
             if is_undecided and (is_unharmed or (is_new and not life.was_killed)):
-                if fetched.integrity is Integrity.UNWATCHED:  # The node's doubt stays: DISPUTED.
+                if fetched.integrity is Integrity.UNWATCHED:
+                    # These fields mean DISPUTED, because the node's `may_be_whole` stays set.
                     return replace(fetched, is_cut=False, has_new_save=True)
                 return replace(fetched, is_cut=False)
             if is_new:

@@ -176,11 +176,12 @@ class _Entry:
         self.parallel = listed.parallel
         self.wait = listed.wait
         self.attempts = attempts
+        """All of the job's tasks on this provider, in no particular order."""
         self.waiting = sorted(filter(lacks_machine, attempts), key=_BY_AGE)
         self.asking = [task for task in self.waiting if is_live(task) or has_ambiguous_create(task)]
         """The waiting tasks whose request may still bring a machine, the oldest first."""
         self.refusals = [*map(_refused_at, self.asking)]
-        """The time from which each of those requests shows that the provider is full."""
+        """The time from which each task in `asking` shows that the provider is full."""
         self.machines = len(self.attempts) - len(self.waiting)
         self.rest = rest if rest is not None and rest.machines == self.machines else None
         # An attempt that ends without a machine cannot stay to show that the provider is full.

@@ -23,7 +23,7 @@ from cluster_reconciler.decider.state import (
 from cluster_reconciler.messages import NodeGroupId, RetryPolicy
 
 LAST_FETCH_SHARE = 1 / 4
-"""The part of the margin that a failing stop leaves to the fetch, beyond the fetch's estimate."""
+"""The share of the budget's margin that is kept for the last fetch, on top of its estimate."""
 
 
 def with_time_to_stop(
@@ -33,9 +33,11 @@ def with_time_to_stop(
     now: datetime,
     retry: RetryPolicy,
 ) -> ManagedNode:
-    """Let a rented task's pending stop be tried once more, if the margin has time for that.
+    """Return `task` with a `cancel_deadline` that lets its pending stop be tried once more.
 
-    Only a stop's answer shows an unseen success, which a free provider would otherwise repeat.
+    This concerns a task with a list of providers whose rental `budget.total` has ended.  It may
+    have succeeded unseen.  Only the answer to a stop shows that, and without it a free provider
+    repeats the task.  The extension ends within the budget's margin, early enough to fetch outputs.
     """
     spec = task.record.desired
     is_listed = spec.group_id in desired.provider_lists

@@ -111,21 +111,27 @@ def _chosen(start: RecordedStart, words: Sequence[str]) -> list[JobRecord]:
 
 
 def _append(records: Records, start: RecordedStart, jobs: Iterable[JobRecord]) -> None:
+    """Add the records `jobs` to the files of `start`, and flush them.  Raises RequestRefused.
+
+    A record goes to the file that holds its job or group.  A start without outputs has one file
+    for all groups, and perhaps a copy in the project.  Either may be missing or read-only, so the
+    record goes to each one that can be written.
+    """
     run = start.record
     homes = homes_for(run.outputs_to, start.project)
     usual = state_home(start.project), f"{start.project}/{PROJECT_COPY}"
     files = {home: RecordFile(home, run.id) for home in (*usual, *records.homes())}
     # Records are untrusted, so only files that the start has itself written are used.
     files = {home: file for home, file in files.items() if os.path.isfile(file.path)}
-    # Without outputs, the original and the project's copy each have all groups, and may be alone.
-    whole = [] if any(run.outputs_to.values()) else [*files.values()]
-    whole = [file for file in whole if os.access(file.path, os.W_OK)]
+    of_all_groups = []
+    if not any(run.outputs_to.values()):
+        of_all_groups = [file for file in files.values() if os.access(file.path, os.W_OK)]
     for job in jobs:
         home = records.home_of(job) if job.id in start.jobs else homes[job.group]
-        if not whole and home not in files:
+        if not of_all_groups and home not in files:
             cause = f"the records of {job.group} in {home} are missing"
             raise RequestRefused(f"{cause}; repeat the command after `up -d --keep --resume`")
-        for file in whole or [files[home]]:
+        for file in of_all_groups or [files[home]]:
             file.add(job)
     for file in files.values():
         try:

@@ -289,7 +289,10 @@ def wait_after(
 
 
 def _why_unserved(causes: Mapping[str, str | None], status: RunStatus) -> str | None:
-    """Return the first of the groups' `causes` that no other listed provider may get around."""
+    """Return why to stop waiting, or None.  `causes` has each group's repeated failure, if any.
+
+    A group's failure does not count while some provider in its list may still give a machine.
+    """
     served = {g.group for g in status.groups if any(map(_may_give_machine, g.providers))}
     return next((cause for group, cause in causes.items() if cause and group not in served), None)
 

@@ -140,7 +140,11 @@ class ProvisioningErrors:
 
 
 def _may_serve(entry: EntryStatus) -> bool:
-    return entry.state not in SET_ASIDE and (bool(entry.running) or not entry.needs_user)
+    """Return whether a listed provider may give the job a machine without the user's help."""
+    if entry.state in SET_ASIDE:
+        return False
+    # A refusal, such as for a quota, may end when a task that runs there frees its machine.
+    return bool(entry.running) or not entry.needs_user
 
 
 def _is_asking(node: NodeStatus) -> bool:

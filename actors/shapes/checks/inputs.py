@@ -147,7 +147,8 @@ def _may_be_in_use(file: str, checked: Checked, store: str) -> bool:
         return True  # The controller has the store, and checks the file again.
     stores = [pathlib.Path(store)]
     with suppress(OSError, ProviderError):
-        # `Group` and `load_shape` run before a program names its store, which has a lock beside it.
+        # `Group` and `load_shape` run before a program names its state file.  Such a file is
+        # recognised by the NAME.lock beside it.
         for folder in (".", os.path.dirname(file)):
             stores += (lock.with_suffix("") for lock in pathlib.Path(folder).glob("*.lock"))
         stores += default_state_dir().glob("runs/*/store.json")
