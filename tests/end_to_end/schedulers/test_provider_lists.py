@@ -2,8 +2,10 @@
 
 import os
 import socket
+import uuid
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.kits.docker.engines import IMAGE, own_engine
@@ -11,7 +13,7 @@ from tests.kits.schedulers import kubernetes_cluster
 from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.waiting import until
 
-pytestmark = [pytest.mark.server, pytest.mark.proof, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.server, pytest.mark.timeout(400)]
 
 PIPELINE = """
 [groups.before]
@@ -51,6 +53,12 @@ def await_running(user, provider):
     until(lambda: (provider, "running") in states(), states)
 
 
+def processes_of(command):
+    """Return those that run it.  All kinds run on this machine, so its /proc shows them."""
+    processes = psutil.process_iter(["cmdline"])
+    return {one for one in processes if one.info["cmdline"] == command.split()}
+
+
 @pytest.fixture
 def host(user, monkeypatch):
     monkeypatch.setenv("SSH_AUTH_SOCK", "")
@@ -62,21 +70,31 @@ def test_steps_pass_their_files_through_four_kinds_and_a_kill(
     user, host, slurm, kubernetes, monkeypatch
 ):
     monkeypatch.setenv("PATH", str(slurm.clients), prepend=":")
+    # A task goes on when the test ends this command, so no quick provider takes a slow one's task.
+    hold = f"/bin/sleep {10**8 + uuid.uuid4().int % 10**9}"
+    steps = PIPELINE.replace("sleep 5", hold)
     with own_engine() as engine:
         pods = f'kind = "kubernetes"\nimage = "{kubernetes_cluster.IMAGE}"'
-        write(PIPELINE, 4, lab=SSH, box=docker(engine.host), pods=pods, hpc='kind = "slurm"')
+        write(steps, 4, lab=SSH, box=docker(engine.host), pods=pods, hpc='kind = "slurm"')
         user("up -d -y")
-        await_running(user, "box")
+        until(lambda: len(processes_of(hold)) == 4, lambda: user("status"))
+        tasks = processes_of(hold)
+        assert len(slurm.jobs()) == 1
 
         user.kill()
         user("up -d -y")
+        until(lambda: user.json("status")["run"]["running"] == 4, lambda: user("status"))
+        assert processes_of(hold) == tasks, "the takeover has restarted a task"
+        for task in tasks:
+            task.terminate()
         user("wait")
 
         lines = Path("outputs/last-0/all").read_text().splitlines()
         assert lines == ["lab data", "box data", "pods data", "hpc data"]
-        until(lambda: not engine.containers())
+        until(lambda: not (engine.containers() or slurm.jobs() or kubernetes.pods()))
 
 
+@pytest.mark.proof
 def test_a_job_passes_a_used_up_quota_and_a_busy_queue_without_losing_its_try(
     user, slurm, kubernetes, monkeypatch
 ):
@@ -99,6 +117,7 @@ def test_a_job_passes_a_used_up_quota_and_a_busy_queue_without_losing_its_try(
 
 @pytest.mark.parametrize("hangs", [False, True])
 @pytest.mark.parametrize("verbs", [("up -d", "wait"), ("down",)])
+@pytest.mark.proof
 def test_providers_that_are_off_hold_up_neither_a_takeover_nor_down(user, hangs, verbs):
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))
@@ -120,6 +139,7 @@ def test_providers_that_are_off_hold_up_neither_a_takeover_nor_down(user, hangs,
     assert "down" in verbs or Path("outputs/last-0/all").read_text() == "here data\n" * 4
 
 
+@pytest.mark.proof
 def test_a_checkpoint_travels_from_an_ssh_host_to_a_container(user, host):
     job = """[groups.t]
     command = "echo $PLACE >>ckpt; [ $PLACE = box ] || sleep 300; cp ckpt result"
@@ -142,6 +162,7 @@ def test_a_checkpoint_travels_from_an_ssh_host_to_a_container(user, host):
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])
+@pytest.mark.proof
 def test_without_its_state_file_a_run_needs_each_host_until_it_is_declared_gone(
     user, host, is_damaged
 ):
