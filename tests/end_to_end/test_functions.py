@@ -33,9 +33,9 @@ from cluster_reconciler.actors.functions.call_run import CallRun, rented_calls
 from cluster_reconciler.actors.start import background
 from tests.kits.clouds.vast_kit import environment, project_at_vast
 from tests.kits.exec_kit import provider_table
+from tests.kits.releases import released_build
 from tests.kits.schedulers.alice import alice_on
 from tests.kits.seeds import SEED
-from tests.kits.ssh.outage_kit import released_build
 from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S, until
 from tests.kits.web.web_kit import dashboard
@@ -221,10 +221,9 @@ def scaled(n): return ROOT and BEGAN and n * OPTIONS["scale"][0]
 
 
 def test_the_calls_of_0_5_0_keep_their_keys_beside_large_arguments_and_module_variables(
-    user, tmp_path, monkeypatch
+    user, monkeypatch
 ):
-    if (old := released_build("9567853", tmp_path / "old")) is None:
-        pytest.skip("this clone lacks the commit of version 0.5.0")
+    old = released_build("9567853")
     Path("model.py").write_text(MODEL)
     let_finish(0)
     with monkeypatch.context() as patch:
@@ -250,13 +249,11 @@ def new_environment(folder, *, symlinks=True):
 
 
 @contextmanager
-def scripts_of_release(commit, folder):
+def scripts_of_release(commit):
     """Let the scripts in the block import this release, or the present code if it is None."""
     with pytest.MonkeyPatch.context() as patch:
         if commit:
-            if released_build(commit, folder) is None:
-                pytest.skip(f"this clone lacks the commit {commit}")
-            patch.setenv("PYTHONPATH", str(folder))
+            patch.setenv("PYTHONPATH", str(released_build(commit)))
         yield
 
 
@@ -279,7 +276,7 @@ def test_another_name_of_python_repeats_no_call_but_another_environment_does(
     programs = new_environment(tmp_path / "my env", symlinks=symlinks)
     first, second, third = (programs / name for name in names)
     let_finish(0)
-    with scripts_of_release(release, tmp_path / "old"), script(GATED, 2, python=first) as process:
+    with scripts_of_release(release), script(GATED, 2, python=first) as process:
         assert process.stdout.readline() == "0.5\n"
         until(lambda: begun() == [0, 1])
 
@@ -315,7 +312,7 @@ def test_a_running_call_goes_on_under_another_name_of_python_before_any_has_ende
 def test_the_calls_of_0_6_0_are_kept_after_it_has_run_others_by_another_name(user, tmp_path):
     programs = new_environment(tmp_path / "env")
     let_finish(0)
-    with scripts_of_release("7d3884cf", tmp_path / "old"):
+    with scripts_of_release("7d3884cf"):
         output_of(GATED, 1, python=programs / "python")
         output_of(GATED.replace("0.5}", "0.25}"), 1, python=programs / "python3")
 

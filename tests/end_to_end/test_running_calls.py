@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.end_to_end.call_habits import TIMED
-from tests.kits.ssh.outage_kit import released_build
+from tests.kits.releases import released_build
 from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.process
@@ -89,10 +89,8 @@ def test_running_calls_go_on_although_a_decorator_has_recorded_other_durations(u
     assert "cancelling" not in Path("said").read_text()
 
 
-def test_running_calls_of_0_6_0_go_on_although_a_history_has_left_their_key(user, tmp_path_factory):
-    old = released_build("7d3884cf", tmp_path_factory.mktemp("release") / "old")
-    if old is None:
-        pytest.skip("this clone lacks the commit of version 0.6.0")
+def test_running_calls_of_0_6_0_go_on_although_a_history_has_left_their_key(user):
+    old = released_build("7d3884cf")
     kill_a_sweep("SEEN = []\ndef step(n):\n SEEN.append(n)\n return 2 * n", PYTHONPATH=str(old))
 
     values = resumed_values()

@@ -11,7 +11,7 @@ import pytest
 from cluster_reconciler.actors.cli.exit_codes import INVALID, JOBS_FAILED
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from tests.kits.conda_channel import micromamba, publish, write_environment
-from tests.kits.ssh.outage_kit import released_build
+from tests.kits.releases import released_build
 from tests.kits.waiting import until
 from tests.kits.wheels import UV, wheel
 
@@ -149,8 +149,7 @@ def test_a_failed_job_has_its_software_until_the_list_is_edited(user):
 
 
 def test_the_last_release_reads_records_with_software(user):
-    if not (build := released_build("7d3884cf", user.folder / "build")):
-        pytest.skip("the repository lacks that release")
+    build = released_build("7d3884cf")
     write(user, JOB)
     user("up")
 

@@ -7,7 +7,7 @@ import subprocess
 import sys
 import uuid
 from collections.abc import Callable
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -18,18 +18,20 @@ from tests.kits.clouds.fake_vast import FakeVast
 from tests.kits.clouds.rack import Rack
 from tests.kits.docker import engines
 from tests.kits.process.process_kit import paths_under
+from tests.kits.releases import build_of_process, released_build, released_commits
 from tests.kits.schedulers import kubernetes_cluster
-from tests.kits.schedulers.fixtures import no_settings_of_the_user
+from tests.kits.schedulers.fixtures import no_settings_of_the_user, running_kubernetes
 from tests.kits.schedulers.slurm_cluster import Slurm
-from tests.kits.ssh.hosts import QUICK, Lab, lacks
-from tests.kits.ssh.outage_kit import released_build
+from tests.kits.ssh.hosts import QUICK, Lab
+from tests.kits.variants import proofs
 from tests.kits.waiting import until
 
-__all__ = ["no_settings_of_the_user"]
+__all__ = ["no_settings_of_the_user", "running_kubernetes"]
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(400)]
 
-RELEASE = "cfbb0b7"
+LATEST = next(iter(released_commits().values()))
+FIRST_WITH_JOBS = "cfbb0b7"
 # A job goes on when the test ends its `sleep`.  One that ran again would therefore never finish.
 # The last job stays for `down`: a run ends with its jobs.
 SHAPE = """
@@ -65,7 +67,12 @@ class Site(NamedTuple):
     group_keys: str = ""
 
 
-@contextmanager
+@pytest.fixture
+def folder(tmp_path):
+    return tmp_path / "site"
+
+
+@pytest.fixture
 def ssh(folder):
     with Lab(folder, QUICK) as lab:
         hosts = [lab.host(), lab.host()]
@@ -75,7 +82,7 @@ def ssh(folder):
         )
 
 
-@contextmanager
+@pytest.fixture
 def docker(folder):
     with engines.own_engine() as engine:
         yield Site(
@@ -85,7 +92,7 @@ def docker(folder):
         )
 
 
-@contextmanager
+@pytest.fixture
 def slurm(folder):
     with Slurm(folder) as cluster:
         yield Site(
@@ -95,17 +102,17 @@ def slurm(folder):
         )
 
 
-@contextmanager
-def kubernetes(folder):
-    with kubernetes_cluster.Kubernetes(folder) as cluster:
-        yield Site(
-            f"kind = 'kubernetes'\nimage = '{kubernetes_cluster.IMAGE}'",
-            cluster.pods,
-            cluster.environment,
-        )
+@pytest.fixture
+def kubernetes(running_kubernetes):
+    yield Site(
+        f"kind = 'kubernetes'\nimage = '{kubernetes_cluster.IMAGE}'",
+        running_kubernetes.pods,
+        running_kubernetes.environment,
+    )
+    running_kubernetes.clear()
 
 
-@contextmanager
+@pytest.fixture
 def vast(folder):
     with Rack(folder / "rack") as rack, FakeVast(rack, speed=20) as fake:
         yield Site(
@@ -172,16 +179,14 @@ class Project:
         return found
 
 
-@pytest.fixture(scope="module")
-def release(tmp_path_factory):
-    folder = released_build(RELEASE, tmp_path_factory.mktemp("release") / RELEASE)
-    return folder or lacks(f"the repository's history, for {RELEASE}")
+@pytest.fixture
+def release(request):
+    return released_build(request.param)
 
 
-@pytest.fixture(params=[ssh, docker, slurm, kubernetes, vast])
-def site(request, tmp_path):
-    with request.param(tmp_path / "site") as made:
-        yield made
+@pytest.fixture
+def site(request):
+    return request.getfixturevalue(request.param)
 
 
 @pytest.fixture
@@ -192,12 +197,27 @@ def project(site, tmp_path):
         made.run("down")
 
 
+@pytest.mark.parametrize(
+    ("site", "release"),
+    [
+        *((kind, LATEST) for kind in ("ssh", "docker", "slurm")),
+        # In CI, other tests of these three kinds take over nodes of 0.2.0 or 0.3.0.
+        *proofs(*((kind, FIRST_WITH_JOBS) for kind in ("ssh", "docker", "slurm"))),
+        ("vast", LATEST),
+        ("vast", FIRST_WITH_JOBS),
+        # These come last, because the cluster that they share runs until the module ends.
+        ("kubernetes", LATEST),
+        ("kubernetes", FIRST_WITH_JOBS),
+    ],
+    indirect=True,
+)
 def test_nodes_started_by_an_older_release_are_taken_over_and_no_job_runs_twice(
     release, site, project
 ):
     where = "import cluster_reconciler.decider as it; print(it.__file__)"
     assert project.python("-c", where, build=release).startswith(str(release))
     reconciler = project.json("up -d", release)["run"]["pid"]
+    assert build_of_process(reconciler) == release
     until(lambda: len(project.sleepers()) == 4, project.sleepers)
     pids = project.sleepers()
     os.kill(reconciler, signal.SIGKILL)

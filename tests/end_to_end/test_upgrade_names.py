@@ -15,7 +15,7 @@ from cluster_reconciler import Group
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.executors.kinds import BUILT_IN, ONCE_FREE
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
-from tests.kits.ssh.outage_kit import released_build
+from tests.kits.releases import released_build
 from tests.kits.waiting import DEADLINE_S
 
 PLUG_IN = """
@@ -146,8 +146,7 @@ DB = '[groups.db]\ncommand = "exec sleep 300"\n'
 def test_a_node_started_by_an_older_release_can_be_taken_over_and_stopped(
     site, tmp_path, text, takes_over
 ):
-    if (old := released_build("b118468", tmp_path / "old")) is None:
-        pytest.skip("needs the repository's history")
+    old = released_build("b118468")
 
     def run(words, *path):
         command = [sys.executable, "-m", "cluster_reconciler", *words.split()]

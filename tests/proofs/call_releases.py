@@ -16,7 +16,7 @@ from pathlib import Path
 
 from tests.end_to_end.call_habits import HABITS
 from tests.end_to_end.habit_starts import start
-from tests.kits.ssh.outage_kit import released_build
+from tests.kits.releases import unpack
 from tests.proofs.command_line import parser_of
 
 RELEASES = {"0.5.0": "9567853", "0.6.0": "7d3884cf"}
@@ -104,7 +104,7 @@ def main():
     names = [name for name in HABITS if any(part in name for part in parts)]
     with tempfile.TemporaryDirectory() as top:
         for version, commit in RELEASES.items():
-            if not released_build(commit, Path(top, version)):
+            if not unpack(commit, Path(top, version)):
                 parser.error(f"the commit {commit} is missing; fetch the full history")
         return report(Path(top), names, asked.workers)
 

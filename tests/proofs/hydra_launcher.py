@@ -13,7 +13,7 @@ import tempfile
 import venv
 from pathlib import Path
 
-from tests.kits.ssh.outage_kit import released_build
+from tests.kits.releases import unpack
 from tests.proofs.command_line import parser_of
 
 HYDRA = "hydra-core==1.4.0rc3"
@@ -51,7 +51,7 @@ def trial(python, folder):
     has_whitelist = not version.startswith("1.3")
     argument = f"execution_whitelist=[{ALLOWED!r}]" if has_whitelist else "version_base=None"
     (folder / "train.py").write_text(PROGRAM.format(argument=argument))
-    old = released_build("9567853", folder / ".old")
+    old = unpack("9567853", folder / ".old")
     assert old, "the commit 9567853 is missing; fetch the full history"
     (old / "cluster_reconciler/actors/hydra_plugins").rename(old / "hydra_plugins")
     for build in old, None:

@@ -19,6 +19,7 @@ from cluster_reconciler.executors.node.keeper.python_environment import is_at_ha
 from cluster_reconciler.executors.node.machine import activated
 from cluster_reconciler.executors.providers.common.node_spec import _add_environment
 from cluster_reconciler.messages.lifecycle import Lifecycle
+from tests.kits.releases import released_build
 from tests.kits.wheels import UV, index_of, wheel
 
 pytestmark = pytest.mark.process
@@ -105,9 +106,8 @@ def host(tmp_path, pip):
 @pytest.fixture
 def released():
     """The builder of release 0.6.0."""
-    words = ["git", "-C", Path(__file__).parent, "show", "7d3884cf:executors/node/environment.py"]
-    shown = subprocess.run(words, capture_output=True, text=True, check=False)
-    return shown.stdout or pytest.skip("the repository lacks that release")
+    package = released_build("7d3884cf") / "cluster_reconciler"
+    return (package / "executors/node/environment.py").read_text()
 
 
 @pytest.fixture

@@ -2,7 +2,6 @@
 
 import json
 import re
-import subprocess
 
 from tests.kits.ssh.hosts import run
 
@@ -39,17 +38,3 @@ def cut_off(lab, host):
 def rename(lab, host, name):
     assert host.cable, "only an isolated host has a name of its own"
     run("ssh", "-F", lab.config, host.name, "hostname", name)
-
-
-def released_build(commit, folder):
-    """Unpack it, and return the folder for PYTHONPATH.  None: the repository lacks it."""
-    parts = "actors", "decider", "executors", "messages"
-    top = __file__.rsplit("/", 4)[0]
-    words = ["git", "-C", top, "archive", "--prefix=cluster_reconciler/", commit, *parts]
-    archive = subprocess.run(words, capture_output=True, check=False)
-    if archive.returncode:
-        return None
-    folder.mkdir()
-    subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
-    run("cp", "-a", f"{folder}/cluster_reconciler/actors/front/.", folder / "cluster_reconciler")
-    return folder

@@ -11,7 +11,7 @@ from cluster_reconciler import Cluster, ClusterShape, Group
 from tests.kits.control.fixtures import user  # noqa: F401 - a fixture
 from tests.kits.docker.docker_kit import IDLE
 from tests.kits.docker.engines import IMAGE
-from tests.kits.ssh.outage_kit import released_build
+from tests.kits.releases import released_build
 from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S, until
 
@@ -53,8 +53,7 @@ def test_apply_command_moves_containers_started_by_an_older_release_to_a_rebuilt
     engine,
     tmp_path,
 ):
-    if (old := released_build("b118468", tmp_path / "old")) is None:
-        pytest.skip("needs the repository's history")
+    old = released_build("b118468")
     build(engine, 1)
     write(engine, f"[groups.web]\ncount = 2\n{SERVICE}")
     words = [sys.executable, "-m", "cluster_reconciler", "up", "-d"]

@@ -30,8 +30,8 @@ from cluster_reconciler.messages import LifeSpec
 from tests.executors.providers.exec.conftest import Node, trial_of
 from tests.kits.docker.engines import IMAGE
 from tests.kits.exec_streams import SLEEP, STUBBORN, all_of, read_until, sleepers
+from tests.kits.releases import released_build
 from tests.kits.ssh.hosts import QUICK, Lab, run
-from tests.kits.ssh.outage_kit import released_build
 from tests.kits.ssh.pings import SILENCE_S, STEPPED_PYTHON, Pings, host_clock
 from tests.kits.variants import proofs
 from tests.kits.waiting import until
@@ -346,8 +346,7 @@ def test_exec_and_cp_work_on_a_node_started_by_the_previous_release(name, lab, e
     with trial_of(partial(getattr(cluster_reconciler, name), **settings)) as trial:
         given = {"kind": name, "settings": settings, "run": trial.run, "word": trial.word}
         program = _EARLIER.format(**given, command=command)
-        old = released_build("b118468", tmp_path / "b")
-        assert old, "this test needs the Git history"
+        old = released_build("b118468")
         subprocess.run([sys.executable, "-c", program], cwd=old, check=True)
         [listed] = trial.entries(identity := trial.identity())
         node = Node.__new__(Node)

@@ -6,9 +6,8 @@ from contextlib import contextmanager
 
 import pytest
 
+from tests.kits.releases import released_build
 from tests.kits.schedulers.slurm_kit import project
-from tests.kits.ssh.hosts import lacks
-from tests.kits.ssh.outage_kit import released_build
 from tests.kits.variants import proofs
 from tests.kits.waiting import until
 
@@ -424,7 +423,7 @@ def test_down_command_cancels_a_partly_finished_gang_scheduled_job_even_if_slurm
 def test_a_new_reconciler_keeps_a_gang_that_an_older_release_submitted_as_separate_slurm_jobs(
     project, slurm, submitted
 ):
-    release = released_build("cfbb0b7", project.folder / "release") or lacks("the history")
+    release = released_build("cfbb0b7")
     project.write(gang(f"{WAITS}; {FACTS} > result"), top='unattended = "5m"')
     project.start("up", PYTHONPATH=str(release))
     until_started(slurm)

@@ -10,8 +10,9 @@ import pytest
 from cluster_reconciler.executors.node import identity
 from cluster_reconciler.executors.providers.process import processes
 from tests.kits.control.fixtures import user  # noqa: F401
+from tests.kits.releases import released_build
 from tests.kits.ssh import outage_kit
-from tests.kits.ssh.outage_kit import released_build, rename, write_project
+from tests.kits.ssh.outage_kit import rename, write_project
 from tests.kits.ssh.ssh_kit import assert_clean, await_commands, restarts, workers
 from tests.kits.waiting import DEADLINE_S
 
@@ -106,8 +107,7 @@ def test_two_hosts_with_the_same_hostname_keep_their_nodes_when_one_is_renamed(
 
 @pytest.mark.server
 def test_nodes_of_an_older_release_are_taken_over_even_on_a_renamed_host(user, lab, tmp_path):
-    if (old := released_build("b118468", tmp_path / "old")) is None:
-        pytest.skip("needs the repository's history")
+    old = released_build("b118468")
     hosts = [lab.isolated_host(), lab.isolated_host()]
     write_project(user.folder, lab, {"w": outage_kit.workers(2)})
     words = [sys.executable, "-m", "cluster_reconciler", "up", "-d"]
