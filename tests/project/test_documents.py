@@ -17,7 +17,7 @@ import pytest
 from cluster_reconciler import actors, load_shape
 from cluster_reconciler.actors.shapes.schema.json_schema import json_schema
 from cluster_reconciler.messages import ShapeRefused
-from tests.kits.documents import HERE, all_blocks, blocks, read
+from tests.kits.documents import HERE, INSTALL, all_blocks, blocks, copy_examples, read
 from tests.project.lifecycle_documents import DRAWN, filled
 
 PAGES = sorted(str(path.relative_to(HERE)) for path in HERE.glob("docs/**/*.md"))
@@ -49,7 +49,8 @@ def script(document):
         if file := FILE.match(text):
             lines.append(f"cat > {file[1]} <<'END'\n{text}END")
         elif language == "sh":
-            lines += [line for line in text.splitlines() if not line.startswith(SET_UP)]
+            commands = text.removeprefix(INSTALL).splitlines()
+            lines += [line for line in commands if not line.startswith(SET_UP)]
     return ["sh", "-c", "\n".join(lines).replace(".venv/bin/", "")]
 
 
@@ -79,7 +80,8 @@ RUNS = [
 def test_documented_commands_and_snippets_run_and_leave_no_machine(document, words, tmp_path):
     work, state = tmp_path / "work", tmp_path / "state"
     work.mkdir()
-    for name in ("docs", "examples", "tests", "README.md"):
+    copy_examples(work)
+    for name in ("docs", "tests", "README.md"):
         (work / name).symlink_to(HERE / name)
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     env = {**os.environ, "XDG_STATE_HOME": str(state), "PATH": path}
@@ -187,6 +189,8 @@ def test_doc_pages_and_headings_cited_in_the_code_exist(committed_files):
     elsewhere = re.compile(r"(?:spec|design) §|design rul[e]|case [F]\d")
     wrong, known = [], {page: {"", *headings(page)} for page in PAGES}
     for path in (path for path in committed_files if path.suffix in {".py", ".toml", ".yaml"}):
+        if path.is_relative_to("tests/compat"):
+            continue  # It cites the pages as their release had them.
         text = " ".join(read(path).split())
         for heading, page in PAGE.findall(text) if "docs/" in text else ():
             if heading not in known.get(page, ()):
