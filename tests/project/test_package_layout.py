@@ -4,6 +4,7 @@ import ast
 import re
 import tomllib
 from hashlib import sha256
+from pathlib import Path
 
 import pytest
 
@@ -12,10 +13,12 @@ AT_THE_TOP = {
     "actors", "decider", "executors", "messages", *NOT_INSTALLED,
     "pyproject.toml", "README.md", "LICENSE", "CHANGELOG.md",
 }  # fmt: skip
+RECORDED = "tests/compat/data"
+"""What the releases have left.  It has checksums, and cannot be edited to suit a rule."""
 FUNCTION_LINES_MAX, FIRST_SCREEN_LINES = 70, 45
 INSTALL_AND_RUN = (
     "python3 -m venv .venv && .venv/bin/pip install -e . "
-    "&& .venv/bin/cluster-reconciler up examples/local.toml"
+    "&& .venv/bin/cluster-reconciler up examples/sweep/cluster.toml"
 )
 INSTALL_AND_TEST = "python3 -m venv .venv && .venv/bin/pip install -e '.[test]' && .venv/bin/pytest"
 
@@ -65,7 +68,7 @@ def statements(node):
 def parsed_modules(repository, paths):
     """Yield the path and syntax tree of each Python file."""
     for path in paths:
-        if path.suffix == ".py":
+        if path.suffix == ".py" and not path.is_relative_to(RECORDED):
             yield path, ast.parse((repository / path).read_text(encoding="utf-8"))
 
 
@@ -85,7 +88,8 @@ def test_functions_are_within_the_length_limit(repository, committed_files):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
         and node.end_lineno - node.lineno >= FUNCTION_LINES_MAX
     ]
-    assert too_long == []
+    # This one is a user's program for 0.1.0, which stays as it was written.
+    assert [one for one in too_long if not one.endswith(" test_quick_a_provider_of_its_own")] == []
 
 
 @pytest.mark.process
@@ -115,11 +119,65 @@ def test_no_committed_file_contains_a_registry_host_or_a_machine_specific_path(
 
     found = []
     for path in committed_files:
+        if path == Path(RECORDED, "trace.jsonl"):
+            continue  # It names the temporary folder of its run, which a replay does not open.
         text = (repository / path).read_bytes().decode("utf-8", errors="replace")
         if any(word in text for word in words):  # Much faster than the pattern.
             lines = enumerate(map(forbidden.search, text.splitlines()), start=1)
             found += [f"{path}:{number} names {match.group()}" for number, match in lines if match]
     assert found == []
+
+
+def ways_out(path, text):
+    """Return the relative paths in a file that lead above the top of the repository."""
+    depth = len(path.parents) - 1
+    found = []
+    for match in re.finditer(r"__file__\)(?:\.resolve\(\))?((?:\.parents\[\d+\]|\.parent)+)", text):
+        steps = match[1].count(".parent") + sum(map(int, re.findall(r"\d+", match[1])))
+        if steps > depth + 1:
+            found.append(match[0])
+    if path.parts[0] == "tests":
+        found += re.findall(r'\b(?:repository|ROOT)(?:\.parent| / "\.\.)', text)
+    if path.suffix == ".py":
+        return found  # Its other paths start from the folder of a node or of a test.
+    for match in re.finditer(r"(\]\()?(?<!\.)((?:\.\./)+)[\w./-]*", text):
+        # A link starts from its page.  CI and the contributors' pages work at the top.
+        starts_at_the_top = not match[1] and str(path.parent) in {".ci", "docs"}
+        if starts_at_the_top or match[2].count("/") > depth:
+            found.append(match[0])
+    return found
+
+
+@pytest.mark.process
+def test_no_file_or_link_points_outside_the_clone(repository, committed_files):
+    found = []
+    for path in committed_files:
+        if repository / path != Path(__file__).resolve():  # It has the examples below.
+            text = (repository / path).read_text(encoding="utf-8", errors="replace")
+            found += [f"{path}: {way}" for way in ways_out(path, text)]
+    for top in {path.parts[0] for path in committed_files}:
+        for link in filter(Path.is_symlink, (repository / top).rglob("*")):
+            if ".venv" not in link.parts and not link.resolve().is_relative_to(repository):
+                found.append(f"{link}: {link.readlink()}")
+
+    assert found == []
+
+
+@pytest.mark.parametrize(
+    ("file", "inside", "outside"),
+    [
+        ("tests/a/b.py", "Path(__file__).parents[2]", "Path(__file__).resolve().parents[3]"),
+        ("docs/a.py", "Path(__file__).parent.parent", "Path(__file__).parents[1].parent"),
+        ("tests/a.py", 'repository / "docs"', 'repository.parent / "kit"'),
+        ("docs/tests.md", "[a](../README.md)", "[a](../../notes.md)"),
+        ("docs/tests.md", "from `tests/kit`", "from `../kit`"),
+        (".ci/run", "$tree/kit", "$tree/../kit"),
+        ("examples/a.toml", 'copy = "../docs"', 'copy = "../../code"'),
+    ],
+)
+def test_a_path_out_of_the_clone_is_told_from_one_that_stays_inside(file, inside, outside):
+    assert ways_out(Path(file), inside) == []
+    assert len(ways_out(Path(file), outside)) == 1
 
 
 def test_the_readme_opens_with_the_install_commands_that_ci_runs(repository):

@@ -8,8 +8,7 @@ import re
 from functools import cache
 from pathlib import Path
 
-_BESIDE = Path(__file__).resolve().parents[4] / "shared" / "api" / "vast-openapi.yaml"
-FILE = Path(os.environ.get("VAST_OPENAPI", _BESIDE))
+FILE = os.environ.get("VAST_OPENAPI")
 _UNLISTED = "insufficient_credit", "spend_rate_limit"
 
 
@@ -17,7 +16,7 @@ _UNLISTED = "insufficient_credit", "spend_rate_limit"
 def _document():
     import yaml
 
-    document = yaml.load(FILE.read_text(), getattr(yaml, "CSafeLoader", yaml.SafeLoader))
+    document = yaml.load(Path(FILE).read_text(), getattr(yaml, "CSafeLoader", yaml.SafeLoader))
     create = document["paths"]["/api/v0/asks/{id}"]["put"]["requestBody"]
     # Here the official client, and for `env` the guide too, differ from the schema.
     _json(create)["properties"].update(env={"type": "object"}, client_id={"const": "me"})
@@ -36,8 +35,8 @@ def _faults(schema, value):
 
 
 def faults_of(method, path, query, body, status, answer):
-    """What is wrong with this exchange.  Without the file, nothing is."""
-    if not FILE.exists():
+    """What is wrong with this exchange.  Without VAST_OPENAPI, nothing is."""
+    if not FILE:
         return []
     operation = _document()["paths"][re.sub(r"/\d+", "/{id}", path.rstrip("/"))][method.lower()]
     known = {one["name"]: one["schema"] for one in operation.get("parameters", ())}
