@@ -25,7 +25,7 @@ from cluster_reconciler.actors.shapes.checks import variables
 from cluster_reconciler.executors.log import logger
 from tests.kits.seeds import DEFAULT_SEED, SEED, seed_variables
 
-pytest_plugins = ["tests.kits.suites"]
+pytest_plugins = ["tests.kits.suites", "tests.kits.cpu_times", "tests.kits.forks.plugin"]
 
 CAPTURED_STDERR = sys.stderr
 """The stream whose text pytest shows with a failed test."""

@@ -8,7 +8,7 @@ from tests.end_to_end.call_habits import HABITS, ORDINARY, Habit
 from tests.end_to_end.habit_starts import start
 from tests.kits.variants import proofs
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.forked_scripts]
 
 VARIANTS = (
     "a configuration that the function sets and passes on",

@@ -106,12 +106,6 @@ def let_finish(*numbers):
         Path(f"gate-{number}").touch()
 
 
-@pytest.fixture(autouse=True)
-def nodes_with_our_python(monkeypatch):
-    """A call needs the caller's version of Python, but the kits prefer the oldest for nodes."""
-    monkeypatch.delenv("KEEPER_PYTHONS", raising=False)
-
-
 @pytest.fixture
 def vast(user, tmp_path, monkeypatch):
     for name, value in environment(tmp_path).items():

@@ -28,7 +28,7 @@ from tests.kits.waiting import until
 
 __all__ = ["no_settings_of_the_user", "running_kubernetes"]
 
-pytestmark = [pytest.mark.server, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.server, pytest.mark.real_start, pytest.mark.timeout(400)]
 
 LATEST = next(iter(released_commits().values()))
 FIRST_WITH_JOBS = "cfbb0b7"

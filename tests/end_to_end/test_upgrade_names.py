@@ -131,6 +131,7 @@ DB = '[groups.db]\ncommand = "exec sleep 300"\n'
 
 
 @pytest.mark.process
+@pytest.mark.real_start
 @pytest.mark.parametrize(
     ("text", "takes_over"),
     [

@@ -5,9 +5,11 @@ or a server that its markers do not allow.  docs/tests.md describes the suites.
 """
 
 import os
+import re
 import sys
 import traceback
 from collections import Counter
+from functools import cache
 
 import pytest
 from hypothesis import is_hypothesis_test
@@ -31,6 +33,11 @@ CORES_MAX = 8
 _PROCESS_EVENTS = {"subprocess.Popen", "os.posix_spawn", "os.system", "os.fork", "os.forkpty"}
 _PROBING_MODULES = {"ctypes.util", "platform"}
 """Dependencies inspect the machine through these modules, in whichever test uses them first."""
+
+_MARKS_ANY_TEST = re.compile(r"mark\.(slow|process|server|proof)\b|\bproofs\(")
+_MARKS_ALL_TESTS = re.compile(
+    r"^pytestmark = \[?pytest\.mark\.(slow|process|server|proof)\b", re.MULTILINE
+)
 
 _started = {}
 """The name of the first "server" and of the first "process" that the current test has started."""
@@ -56,7 +63,7 @@ def _deciding_marker(item):
     return next((name for name in SUITE_OF_MARKER if item.get_closest_marker(name)), None)
 
 
-def _suite_of(item):
+def suite_of(item):
     return SUITE_OF_MARKER.get(_deciding_marker(item), "default")
 
 
@@ -70,7 +77,8 @@ def _is_example_of_the_decider(item):
 
 def _chosen_suites(config):
     """Return the suites in an option like `-m 'slow or server'`, and none for other expressions."""
-    names = set(config.option.markexpr.split(" or "))
+    without_exceptions = re.sub(r"( and not \w+)+$", "", config.option.markexpr)
+    names = set(without_exceptions.split(" or "))
     return names if names <= set(SUITE_OF_MARKER.values()) else set()
 
 
@@ -95,19 +103,45 @@ def pytest_xdist_auto_num_workers(config):
     return cores + (4 if _runs_servers(config) else 1)
 
 
+def pytest_ignore_collect(collection_path, config):
+    """Import no file whose text shows that it has no test of the chosen suites."""
+    chosen = _chosen_suites(config)
+    if chosen and collection_path.match("test_*.py") and not chosen & _suites_in(collection_path):
+        return True
+    return None
+
+
+@cache
+def _suites_in(file):
+    """Return the suites that the file's tests may be in, judging by its text."""
+    text = file.read_text(encoding="utf-8")
+    if not _MARKS_ANY_TEST.search(text):
+        return {"default"}
+    suites = set(SUITE_OF_MARKER.values())
+    if _MARKS_ALL_TESTS.search(text) and "mark.smoke" not in text:
+        suites.remove("default")
+    return suites
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
     """Keep the tests of the chosen suites.  pytest alone would also match overruled markers."""
     for item in items:
-        if _suite_of(item) == "default":
+        if suite_of(item) not in _suites_in(item.path):
+            raise pytest.UsageError(
+                f"the suite {suite_of(item)} would miss {item.nodeid}; write its marker in that file"
+            )
+        if suite_of(item) == "default":
             item.add_marker("default")
             if _is_example_of_the_decider(item):
                 item.add_marker("covering")
+            if is_hypothesis_test(item.obj):
+                item.add_marker("search")
     if chosen := _chosen_suites(config):
         config.hook.pytest_deselected(
-            items=[item for item in items if _suite_of(item) not in chosen]
+            items=[item for item in items if suite_of(item) not in chosen]
         )
-        items[:] = [item for item in items if _suite_of(item) in chosen]
+        items[:] = [item for item in items if suite_of(item) in chosen]
     if _runs_servers(config):
         _put_longest_files_first(items)
 
@@ -117,7 +151,7 @@ def _put_longest_files_first(items):
     seconds = Counter()
     for item in items:
         timeout = item.get_closest_marker("timeout")
-        usual_seconds = 3 if _suite_of(item) == "server" else 1
+        usual_seconds = 3 if suite_of(item) == "server" else 1
         seconds[item.path] += timeout.args[0] / 10 if timeout else usual_seconds
     items.sort(key=lambda item: -seconds[item.path])
 

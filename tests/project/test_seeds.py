@@ -28,13 +28,9 @@ def test_draw():
 def test_hashes_random_numbers_and_generated_examples_depend_only_on_the_test_seed(
     repository, tmp_path
 ):
-    (tmp_path / "tests" / "kits").mkdir(parents=True)
-    for name in (
-        "tests/conftest.py",
-        "tests/kits/seeds.py",
-        "tests/kits/suites.py",
-        "pyproject.toml",
-    ):
+    (tmp_path / "tests").mkdir()
+    (tmp_path / "tests" / "kits").symlink_to(repository / "tests" / "kits")
+    for name in ("tests/conftest.py", "pyproject.toml"):
         shutil.copy(repository / name, tmp_path / name)
     (tmp_path / "tests" / "test_drawing.py").write_text(DRAWING)
     plain = {k: v for k, v in os.environ.items() if k not in ("CI", "TEST_SEED", "PYTHONHASHSEED")}

@@ -14,14 +14,14 @@ IMPORTS = "import subprocess, warnings, pytest\nfrom tests.kits.suites import st
 
 @pytest.fixture
 def run_tests(repository, tmp_path):
-    (tmp_path / "tests" / "kits").mkdir(parents=True)
-    for name in ("conftest.py", "kits/seeds.py", "kits/suites.py"):
-        shutil.copy(repository / "tests" / name, tmp_path / "tests" / name)
+    (tmp_path / "tests").mkdir()
+    (tmp_path / "tests" / "kits").symlink_to(repository / "tests" / "kits")
+    shutil.copy(repository / "tests" / "conftest.py", tmp_path / "tests")
     shutil.copy(repository / "pyproject.toml", tmp_path)
 
     def run(source, *options, **variables):
         (tmp_path / "tests" / "test_sample.py").write_text(IMPORTS + source)
-        command = [sys.executable, "-m", "pytest", "-n0", "-rA", *options]
+        command = [sys.executable, "-m", "pytest", "-n0", "-rA", "--real-starts", *options]
         environment = os.environ | {"COLUMNS": "200"} | variables
         return subprocess.run(
             command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False

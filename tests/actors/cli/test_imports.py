@@ -81,6 +81,7 @@ def check_imports(line, most, heavy=frozenset(), code=0):
 
 
 @pytest.mark.process
+@pytest.mark.real_start
 @pytest.mark.parametrize(
     ("line", "most", "heavy"),
     [
@@ -100,6 +101,7 @@ def test_a_command_without_a_run_imports_only_what_it_needs(user, line, most, he
 
 
 @pytest.mark.process
+@pytest.mark.real_start
 def test_a_local_job_and_the_commands_on_its_ended_run_import_only_what_they_need(user):
     Path("cluster.toml").write_text(JOB.format("true"))
 
@@ -111,6 +113,7 @@ def test_a_local_job_and_the_commands_on_its_ended_run_import_only_what_they_nee
 
 
 @pytest.mark.process
+@pytest.mark.real_start
 def test_the_status_of_an_ended_job_does_not_search_the_shape_file_for_secrets(user):
     Path("cluster.toml").write_text(JOB.format("true"))
     imports_of("up")
@@ -129,6 +132,7 @@ exit(main(["status"]))
 
 
 @pytest.mark.process
+@pytest.mark.real_start
 def test_a_detached_start_and_the_commands_on_its_live_run_import_only_what_they_need(user):
     Path("cluster.toml").write_text(JOB.format("sleep 600"))
 
@@ -140,6 +144,7 @@ def test_a_detached_start_and_the_commands_on_its_live_run_import_only_what_they
 
 
 @pytest.mark.process
+@pytest.mark.real_start
 def test_validating_a_file_with_remote_providers_imports_none_of_their_libraries(user):
     far = '[providers]\nssh.hosts = ["a.invalid"]\ndocker.image = "a"'
     Path("cluster.toml").write_text(JOB.format("true") + far)

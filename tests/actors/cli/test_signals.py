@@ -30,6 +30,7 @@ def test_signals_in_quick_succession_count_as_a_single_signal(monkeypatch, apart
 
 
 @pytest.mark.process
+@pytest.mark.real_start
 def test_a_signal_during_interpreter_shutdown_does_not_change_the_exit_code():
     words = """
 import atexit, os, signal, sys
@@ -42,6 +43,7 @@ with on_signals(print):
 
 
 @pytest.mark.process
+@pytest.mark.real_start
 def test_ctrl_c_during_imports_ends_the_program_even_if_a_module_catches_exceptions():
     words = """
 import signal, cluster_reconciler.actors.cli.program

@@ -10,7 +10,7 @@ import pytest
 from tests.kits.cli.shape_file_kit import TOML
 from tests.kits.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.real_start]
 
 
 NO_MORE = "stdout takes no more data: "

@@ -11,7 +11,7 @@ from cluster_reconciler.actors.control.client.launch import PROGRAM
 from cluster_reconciler.actors.control.client.selection import find_run
 from tests.kits.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.real_start]
 
 
 def up(program=PROGRAM, **options):

@@ -15,7 +15,7 @@ from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.trees import as_rsync_brings, described, random_tree
 from tests.proofs.scheduler_kills import kills_on
 
-pytestmark = pytest.mark.server
+pytestmark = [pytest.mark.server, pytest.mark.real_start]
 
 
 JOB = """

@@ -6,7 +6,7 @@ The connection stays healthy, because the sending agent's heartbeats continue.
 import shlex
 from contextlib import contextmanager
 
-from tests.kits.clouds.rack import box_python
+from tests.kits.node_python import node_python
 
 HELD_AT_BYTES = 2**20
 
@@ -18,16 +18,15 @@ def pread(descriptor, size, offset, pread=os.pread):
     return pread(descriptor, size, offset)
 os.pread = pread
 """
-_PYTHON = f"""#!/bin/sh
-[ "$3" = -c ] || exec {box_python()} "$@"
-code=$4; shift 4
-exec {box_python()} -I -S -c {shlex.quote(f"exec({_SOURCE!r}, {{}});")}"$code" "$@"
-"""
 
 
 def allow_held_fetches(rack):
     """Give the rack's future boxes a Python that obeys `held_fetch`."""
-    rack.programs["python3"] = _PYTHON
+    rack.programs["python3"] = f"""#!/bin/sh
+[ "$3" = -c ] || exec {node_python()} "$@"
+code=$4; shift 4
+exec {node_python()} -I -S -c {shlex.quote(f"exec({_SOURCE!r}, {{}});")}"$code" "$@"
+"""
 
 
 @contextmanager

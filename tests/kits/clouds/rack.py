@@ -12,7 +12,6 @@ it writes arrives here.  It ends with the process that made it.
 import os
 import shlex
 import subprocess
-import sys
 import tempfile
 import threading
 import uuid
@@ -20,6 +19,7 @@ from collections import deque
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from tests.kits.node_python import node_python
 from tests.kits.ssh.hosts import IP, QUICK, SSHD, lacks, make_bridge, new_key, run
 from tests.kits.suites import starts_server
 from tests.kits.waiting import DEADLINE_S
@@ -213,7 +213,7 @@ class Box:
         for name in ("poweroff", "shutdown", "halt", "reboot", "systemctl", "telinit"):
             for folder in {os.path.realpath(one) for one in PATH.split(":")}:
                 self._write(f"{folder[1:]}/{name}", STAND_IN, 0o755)
-        self._write("usr/local/bin/python3", f'#!/bin/sh\nexec {box_python()} "$@"\n', 0o755)
+        self._write("usr/local/bin/python3", f'#!/bin/sh\nexec {node_python()} "$@"\n', 0o755)
         for name, text in self._rack.programs.items():
             self._write(f"usr/local/bin/{name}", text, 0o755)
         users = "root:*:0:0::/root:/bin/sh\nsshd:*:100:65534::/run/sshd:/bin/false\n"
@@ -255,7 +255,7 @@ class Box:
             self._init = init = _start((
                 "nsenter", "--net", "--mount", "-t", str(self._holder.pid),
                 "unshare", "--mount", "--pid", "--uts", "--ipc", "--kill-child",
-                "sh", "-c", MOUNT, "box", self._folder, str(uuid.uuid4()), str(box_python().parents[1]),
+                "sh", "-c", MOUNT, "box", self._folder, str(uuid.uuid4()), str(Path(node_python()).parents[1]),
                 *WITHOUT_POWER, "sh", "-c", INIT,
             ))  # fmt: skip
             said = init.stdout.readline()
@@ -319,10 +319,6 @@ class Box:
         )  # fmt: skip
         assert not check or done.returncode == 0, f"{command}: {done.returncode}: {done.stderr}"
         return done.stdout
-
-
-def box_python():
-    return Path(os.environ.get("KEEPER_PYTHONS", "").split(":")[0] or sys.executable).resolve()
 
 
 def _start(words):

@@ -19,6 +19,7 @@ from cluster_reconciler.executors.node.gpus.nvidia_smi import FORMAT, loads, rea
 from cluster_reconciler.messages.codes import FOR_GPUS
 from tests.kits.cli.in_process import printed_by
 from tests.kits.docker.engines import IMAGE, own_engine, root_files
+from tests.kits.node_python import node_python
 from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.waiting import DEADLINE_S, until
 
@@ -108,7 +109,7 @@ class Bench(ExitStack):
 
     def add_host(self, lab, machine):
         """All hosts share the user's home."""
-        python = os.environ.get("KEEPER_PYTHONS", "").split(":")[0] or PYTHON
+        python = node_python()
         path = f"{machine.bin}:{os.path.dirname(python)}:/usr/bin:/bin"
         return lab.host(f"SetEnv HOME={self.home} PATH={path} MACHINE={'x' * len(lab.hosts)}")
 

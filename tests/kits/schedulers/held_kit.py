@@ -3,7 +3,6 @@
 import os
 import signal
 import subprocess
-import sys
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -15,8 +14,9 @@ from cluster_reconciler.executors.providers.common.first_process import (
     handover_words,
 )
 from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
+from tests.kits.node_python import oldest_python
 
-PYTHON = os.environ.get("KEEPER_PYTHONS", "").split(":")[0] or os.path.realpath(sys.executable)
+PYTHON = oldest_python()
 _CLIENT = """
 [ -e "$0/away" ] && { echo "error: the server is away" >&2; exit 1; }
 exec "$@" < <(echo $BASHPID >> "$0/streams"; exec cat)

@@ -20,6 +20,7 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler.executors.node.machine import descendants, read
+from tests.kits.node_python import node_python
 from tests.kits.ports import free_port
 from tests.kits.suites import starts_server
 from tests.kits.waiting import DEADLINE_S, until
@@ -164,9 +165,7 @@ class Host:
         self.name, self.address, self.port, self._prefix = name, address, port, prefix
         self.home, self.log, self.cable, self.sshd = lab / name, lab / f"{name}.log", None, None
         self.home.mkdir()
-        python = os.environ.get("KEEPER_PYTHONS", "").split(":")[0] or os.path.realpath(
-            sys.executable
-        )
+        python = node_python()
         self._config = lab / f"{name}.conf"
         self._config.write_text(
             f"{settings}\nListenAddress {address}:{port}\nHostKey {lab}/host_key\nPidFile none\n"

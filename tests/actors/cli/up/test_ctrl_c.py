@@ -12,7 +12,7 @@ from cluster_reconciler.actors.service.report import UpReport
 from tests.kits.cli.fake_internals import IMPORT_START_WITH
 from tests.kits.cli.process_kit import command
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.real_start]
 
 
 __all__ = ["command"]

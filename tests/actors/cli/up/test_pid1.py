@@ -11,7 +11,7 @@ import pytest
 from tests.kits.cli.process_kit import command
 from tests.kits.waiting import until
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.real_start]
 
 
 __all__ = ["command"]
