@@ -7,6 +7,8 @@ import sys
 
 import pytest
 
+from tests.kits.node_python import ON_THE_OLDEST
+
 pytestmark = pytest.mark.process
 
 IMPORTS = "import subprocess, warnings, pytest\nfrom tests.kits.suites import starts_server\n"
@@ -23,9 +25,10 @@ def run_tests(repository, tmp_path):
         (tmp_path / "tests" / "test_sample.py").write_text(IMPORTS + source)
         command = [sys.executable, "-m", "pytest", "-n0", "-rA", "--real-starts", *options]
         environment = os.environ | {"COLUMNS": "200"} | variables
-        return subprocess.run(
+        done = subprocess.run(
             command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False
-        ).stdout
+        )
+        return done.stdout + done.stderr
 
     return run
 
@@ -77,3 +80,22 @@ def test_leak(): open(__file__)
 """
 
     assert names_with("FAILED", run_tests(source, CI=ci)) == failing
+
+
+@pytest.mark.parametrize(
+    ("first_line", "suite"), [("", "process"), ("pytestmark = pytest.mark.process", "default")]
+)
+def test_a_file_of_other_suites_is_not_imported(run_tests, first_line, suite):
+    output = run_tests(f"{first_line}\nraise ImportError", "-m", suite)
+
+    assert "no tests ran" in output
+
+
+def test_a_marker_that_its_suite_would_not_find_in_the_text_fails_the_default_suite(run_tests):
+    output = run_tests("@getattr(pytest.mark, 'server')\ndef test_hidden(): pass")
+
+    assert "the suite server would miss tests/test_sample.py::test_hidden" in output
+
+
+def test_all_files_that_should_run_on_the_oldest_python_exist(repository):
+    assert [name for name in ON_THE_OLDEST if not (repository / name).exists()] == []
