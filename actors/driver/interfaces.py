@@ -109,11 +109,6 @@ class Asked(Struct, frozen=True):
     given_as: OrderName | None = field(default_factory=current_order.get)
     """The order that the sender gave, if `message` alone does not tell."""
 
-    def was_refused(self) -> bool:
-        """Return whether the request has had no effect: it has failed, or its sender gave up."""
-        reply = self.reply
-        return reply.cancelled() or (reply.done() and reply.exception() is not None)
-
     def answer(self, by: Callable[[object], object]) -> list[Reply]:
         """Handle the request by calling `by(message)`, and return a list with the one reply to
         send.

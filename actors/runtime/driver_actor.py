@@ -1,28 +1,40 @@
 """Gives the driver a mailbox and a thread, and remembers what happened to each node."""
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import datetime
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.carry_out import carry_out
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.guard import InvariantBroken
-from cluster_reconciler.actors.driver.interfaces import Asked, DriverHost
+from cluster_reconciler.actors.driver.interfaces import Asked, DriverHost, StatusQuery
 from cluster_reconciler.actors.driver.outputs import Output, Reply
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.runtime.wall_clock import WallClock
 from cluster_reconciler.actors.system.actor import ActorSystem, ContainedActor
 from cluster_reconciler.actors.system.describe import described
-from cluster_reconciler.actors.system.mailbox import Delivery, correlate
-from cluster_reconciler.actors.system.orders import order_in, unwrapped
+from cluster_reconciler.actors.system.mailbox import Correlation, Delivery, correlate
+from cluster_reconciler.actors.system.orders import OrderName, order_in, unwrapped
 from cluster_reconciler.actors.system.text import one_line
 from cluster_reconciler.messages import LogicalNodeId
 from cluster_reconciler.messages.addresses import group_of
 
 REMEMBERED_MAX = 10_000
 """The number of recent messages and events that are kept for `Cluster.story`."""
+
+
+class _Summary(Struct, frozen=True):
+    """Holds what a story says about a message, without the message itself."""
+
+    at: datetime
+    type_name: str
+    about: Correlation
+    order: OrderName | None
+    description: str
+    is_refused: bool
 
 
 class DriverActor(ContainedActor):
@@ -49,7 +61,7 @@ class DriverActor(ContainedActor):
         self._host = host
         self._handled = handled
         self.wall = wall
-        self._latest: deque[Delivery | ClusterEvent] = deque(maxlen=REMEMBERED_MAX)
+        self._latest: deque[Delivery | _Summary | ClusterEvent] = deque(maxlen=REMEMBERED_MAX)
         """The recent messages and events.  Appending and copying are atomic, so there is no lock.
         """
         self.note: Callable[[ClusterEvent], None] = self._latest.append
@@ -70,10 +82,15 @@ class DriverActor(ContainedActor):
         """
         self.raised = None
         assert self.delivery is not None, "a message that was not delivered"
-        self._latest.append(self.delivery)
+        if type(message) is not Asked:
+            self._latest.append(self.delivery)
         now = self.delivery.at  # The trace has it too, so that a replay comes to the same state.
         try:
             outputs = self._driver.handle(message, now)
+            if type(message) is Asked and type(message.message) is not StatusQuery:
+                # A request holds its reply, and perhaps a whole shape, so only a summary is kept.
+                # Queries are in no story, and a host that polls would push all else out.
+                self._latest.append(_summary(self.delivery, is_refused=not _is_accepted(outputs)))
             if self.changed is not None:
                 self.changed(self._driver.touched)
             if type(message) is Asked and self.wall is not None:
@@ -108,24 +125,44 @@ class DriverActor(ContainedActor):
             if isinstance(entry, ClusterEvent):
                 if entry.node == node:
                     lines.append(f"{self._time(entry.at)}     {one_line(entry.text)}")
-            elif head := _heading(entry.message, node):
-                description = described(unwrapped(entry.message))
-                if type(entry.message) is Asked and entry.message.was_refused():
-                    head += " (refused)"
-                lines.append(
-                    f"{self._time(entry.at)} {head}{': ' if description else ''}{description}"
-                )
+                continue
+            summary = _summary(entry) if isinstance(entry, Delivery) else entry
+            if line := _heading(summary, node):
+                if summary.is_refused:
+                    line += " (refused)"
+                if summary.description:
+                    line += f": {summary.description}"
+                lines.append(f"{self._time(summary.at)} {line}")
         return lines
 
     def _time(self, at: datetime) -> str:
         return (self.wall.moment(at) if self.wall else at).strftime("%H:%M:%S.%f")[:-3]
 
 
-def _heading(message: object, node: LogicalNodeId) -> str | None:
+def _summary(delivery: Delivery, *, is_refused: bool = False) -> _Summary:
+    message = delivery.message
+    request = unwrapped(message)
+    return _Summary(
+        delivery.at,
+        type(request).__name__,
+        correlate(message),
+        order_in(message),
+        described(request),
+        is_refused,
+    )
+
+
+def _is_accepted(outputs: Iterable[Output]) -> bool:
+    """Return whether a request has had an effect.  One whose sender gave up gets no reply."""
+    return any(isinstance(output, Reply) and output.error is None for output in outputs)
+
+
+def _heading(summary: _Summary, node: LogicalNodeId) -> str | None:
     """Return how a message is named in the node's story, or None if it does not belong there."""
-    about, order = correlate(message), order_in(message)
+    about = summary.about
+    order = summary.order
     if about.node == node:
-        name = order.method if order else type(unwrapped(message)).__name__
+        name = order.method if order else summary.type_name
         return f"{name} {node}" + ("" if about.attempt is None else f" attempt {about.attempt}")
     if order is None:
         return None

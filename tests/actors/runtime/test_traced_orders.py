@@ -1,6 +1,8 @@
 """A program's orders in the mailbox log, in a node's story and in the trace."""
 
+import gc
 import random
+import weakref
 from collections import OrderedDict
 from concurrent.futures import Future
 from contextlib import suppress
@@ -13,6 +15,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler import Cluster, ClusterShape, Group, RemovesNodes, ShapeRefused
 from cluster_reconciler.actors.driver.interfaces import Asked, StatusQuery
+from cluster_reconciler.actors.runtime import driver_actor
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.actors.trace.format import OpaqueMessage
 from cluster_reconciler.decider import RetryPolicy
@@ -271,3 +274,39 @@ def test_a_story_tells_a_refused_order_from_an_accepted_one():
 
     first, second = (line for line in world.cluster.story("worker-0") if "remove_nodes" in line)
     assert "refused" not in first and second.endswith("remove_nodes worker-0 (refused)")
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        StatusQuery(),
+        StatusQuery(("job-0",)),
+        UpdateDesired(SHAPE),
+        OrderNodes("stop", ("worker-0",)),
+        OrderNodes("stop", ("nobody-0",)),
+    ],
+)
+def test_an_answered_request_is_not_kept_in_memory(message):
+    cluster = SteppingWorld(SHAPE).cluster
+    reply = Future()
+    cluster.tell(Asked(message, reply))
+    cluster.tell(Asked(StatusQuery(), Future()))
+    cluster.drive()
+    assert reply.done()
+
+    reply = weakref.ref(reply)
+    gc.collect()
+
+    assert reply() is None
+
+
+def test_polling_pushes_no_order_out_of_a_story(monkeypatch):
+    monkeypatch.setattr(driver_actor, "REMEMBERED_MAX", 100)
+    cluster = SteppingWorld(SHAPE).cluster
+    cluster.stop_nodes("worker-0")
+
+    for _ in range(100):
+        cluster.tell(Asked(StatusQuery(), Future()))
+    cluster.drive()
+
+    assert any(line.endswith("stop_nodes worker-0") for line in cluster.story("worker-0"))
