@@ -92,38 +92,6 @@ def tasks_of(start: RecordedStart) -> set[TaskKey]:
     return {task_key(group.name, *task) for group in groups for task in group.tasks.items()}
 
 
-def spent_in(starts: Sequence[RecordedStart]) -> float:
-    """Return the US dollars that a run has spent so far.
-
-    `starts` has the records of each `up` command, oldest first.  An `up` that was killed saved no
-    total, so the costs of its jobs are added up instead.
-    """
-    total = 0.0
-    for start in reversed(starts):
-        if start.record.ended_at:
-            return total + (start.record.spent or 0)
-        total += sum(job.cost or 0 for job in start.jobs.values() if job.start == start.record.id)
-        if not start.record.is_continuation:
-            break
-    return total
-
-
-def spent_by_provider_in(starts: Sequence[RecordedStart]) -> dict[str, float]:
-    """Return each provider's part of `spent_in`.  An `up` that was killed has saved no parts."""
-    for start in reversed(starts):
-        if start.record.ended_at or not start.record.is_continuation:
-            return start.record.spent_by_provider
-    return {}
-
-
-def total_used_up_in(starts: Sequence[RecordedStart]) -> float:
-    """Return the `budget.total` that has stopped the last start or its rentals, or else 0."""
-    last = starts[-1].record
-    if last.is_spent or last.rentals_ended:
-        return last.budget_total or 0.0
-    return 0.0
-
-
 def numbered(
     shape: ClusterShape,
     starts: Sequence[RecordedStart],

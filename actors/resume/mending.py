@@ -17,6 +17,7 @@ from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.logs.journal import EventReader
 from cluster_reconciler.actors.records.format import StartRecord
 from cluster_reconciler.actors.records.reader import read
+from cluster_reconciler.actors.records.start_files import with_recorded_spend
 from cluster_reconciler.actors.records.writer import note_start, noted_start, start_id
 from cluster_reconciler.actors.resume.gathering import command_digests
 from cluster_reconciler.actors.resume.history import with_lost_rows
@@ -78,6 +79,23 @@ def follow_move(
             files.label(job)
 
 
+def set_aside_ended_store(folder: RunFolder, loaded: LoadedShape, inform: Inform) -> None:
+    """Rename a program's own state file if it is damaged and its run has ended.
+
+    The next start then resumes from the records, which have all results and the spend.
+    """
+    store = RunStore(folder.state_file)
+    if start_id(folder.store) or not store.path.is_file() or stored_in(folder):
+        return
+    starts = history_of(loaded).starts
+    if starts and starts[-1].record.ended_at:
+        aside = store.backup_path()
+        with suppress(OSError):  # The cluster reports the damage then.
+            with suppress(FileNotFoundError):
+                store.move_to(aside)
+            inform(f"{store.path} is damaged; it is kept as {aside.name}, and the records are used")
+
+
 def mend_store(folder: RunFolder, last: LoadedShape, inform: Inform) -> None:
     """Repair a damaged or outdated state file, so that successful jobs do not run again.
 
@@ -114,12 +132,15 @@ def mend_store(folder: RunFolder, last: LoadedShape, inform: Inform) -> None:
 
     recorded = (job for past in history.starts for job in past.latest().values())
     cancelled = [job.node for job in recorded if job.outcome == "cancelled"]
-    if lost or cancelled or any(base.shape.added_rows().values()):
+    mended = with_recorded_spend(keeping.stored, start) if start else keeping.stored
+    # A file that is partly intact may be written again before the cluster has seen its damage.
+    lacks_spend = stored is not None and mended != keeping.stored
+    if lost or cancelled or lacks_spend or any(base.shape.added_rows().values()):
         with suppress(OSError):  # The cluster reports both the loss and the disk error.
             if is_refused:
                 with suppress(FileNotFoundError):
                     store.move_to(store.backup_path())
-            store.write(with_cancelled(keeping.stored, cancelled))
+            store.write(with_cancelled(mended, cancelled))
             inform(warning_of(loss))
             if lost:
                 jobs = counted(len(lost), "more job")

@@ -11,7 +11,7 @@ from cluster_reconciler.actors.control.api.wording import ARGUMENTS
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, RunOwner
 from cluster_reconciler.actors.control.run_dir.projects import full_name, inode_of
 from cluster_reconciler.actors.resume.advice import plain_start_warnings
-from cluster_reconciler.actors.resume.mending import follow_move, mend_store
+from cluster_reconciler.actors.resume.mending import follow_move, mend_store, set_aside_ended_store
 from cluster_reconciler.actors.resume.progress import Progress, progress_of, project_folder
 from cluster_reconciler.actors.resume.refusals import checked_history
 from cluster_reconciler.actors.resume.state_file import stored_in
@@ -117,6 +117,7 @@ class Preparation:
 
     def _mend(self, last: LastRun) -> None:
         _refuse_foreign(last.folder.state_file, last.loaded.shape)
+        set_aside_ended_store(last.folder, last.loaded, inform)
         mend_store(last.folder, last.loaded, inform)
         stored = stored_in(last.folder)
         if stored and not stored.draining:

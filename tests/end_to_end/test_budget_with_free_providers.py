@@ -151,3 +151,20 @@ def test_a_takeover_after_a_machines_timer_has_kept_the_total_finishes_for_free(
     assert "rents no further machine" in said
     assert (code, len(project.fake.rentals), project.fake.existing()) == (0, 1, []), said
     assert model(project, "trial-1")[-1] == "home"
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("top", ["", "unattended = '10h'"])
+def test_a_spent_budget_outlasts_a_kill_and_a_damaged_state_file(
+    project, tmp_path, monkeypatch, top
+):
+    spend_the_budget(project, start(project, tmp_path, monkeypatch, PAID_STEP, top))
+    project.kill()
+    (store,) = tmp_path.rglob("store.json")
+    store.write_text("torn")
+    (tmp_path / "gate").touch()
+
+    code, said = project.run("up", "--resume")
+
+    assert (code, len(project.fake.rentals)) == (6, 1), said
+    assert 0.2 <= json.loads(project.run("status", "--json")[1])["run"]["spend"]["total"] < 0.3

@@ -15,6 +15,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.records.start_files import with_recorded_spend
+from cluster_reconciler.actors.records.writer import noted_start
 from cluster_reconciler.actors.runtime.errors import (
     LeftLease,
     RunLocked,
@@ -108,9 +110,11 @@ def take_over_from_store(
     shape: ClusterShape,
     store: RunStore,
     standby: Collection[str] = (),
+    records: RunStore | None = None,
 ) -> Takeover:
     """Lock a run and work out where it left off, by reading its state file and asking the providers
     which machines exist.  Providers on `standby` are asked only if the run may have used them.
+    `records` is the place under which jobs are recorded, if not the store's.
 
     Raises RunLocked or StartFailed, in which case nothing has changed.
     """
@@ -147,7 +151,11 @@ def take_over_from_store(
         unknown = [lease.identity.node for lease in listed if lease.identity not in announced]
         if unknown and run_id == DEFAULT_RUN:
             logger.warning(MAY_BE_FOREIGN, some_of(unknown), store.path)
-        first = first_state(stored, listings, shape, refused=aside is not None)
+        spend = None
+        if stored is None or store.loss:
+            is_damaged = bool(aside or store.loss)
+            spend = _lost_spend(stored or Stored(shape), records or store, is_damaged=is_damaged)
+        first = first_state(stored, listings, shape, refused=aside is not None, spend_from=spend)
         news = ((attempt.identity, attempt.node.spec, attempt.lease) for attempt in first.attempts)
         _expect(providers, (entry for entry in news if announced.get(entry[0]) != entry[1:]))
         warnings += _ended_by_timers(first, listings)
@@ -163,6 +171,14 @@ def take_over_from_store(
         store.notes = (stored.notes if stored else {}) | store.notes
         resumed = Resumed(store, first, aside, tuple(warnings), left)
         return Takeover(first.first_attempt, listed, beyond, locks.pop_all(), resumed, contact)
+
+
+def _lost_spend(left: Stored, records: RunStore, *, is_damaged: bool) -> Stored | None:
+    """Add the recorded spend to what is `left` of a state file.  Return None for a new run."""
+    start = noted_start(records.path)
+    if start is None or (start.ended_at and not is_damaged):
+        return None
+    return with_recorded_spend(left, start)
 
 
 def _ended_by_timers(first: FirstState, listings: Mapping[ProviderKind, Listing]) -> Iterator[str]:

@@ -6,10 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.records.format import GroupRecord, StartRecord
-from cluster_reconciler.actors.records.reader import RecordedStart
+from cluster_reconciler.actors.records.reader import RecordedStart, spent_in
 from cluster_reconciler.actors.resume.history import (
     numbered,
-    spent_in,
     standing_in,
     tasks_of,
 )
@@ -112,6 +111,14 @@ def test_the_jobs_of_a_killed_run_count_against_the_budget(resumed, total):
     kept, own = DONE | {"start": "earlier", "cost": 5}, DONE | {"start": "s", "cost": 2}
 
     assert spent_in([ended, start("ab", resumed=resumed, a=kept, b=own)]) == total
+
+
+@pytest.mark.parametrize(("noted", "total"), [(1, 2), (3, 3)])
+def test_a_killed_run_counts_the_higher_of_its_noted_spend_and_its_jobs_costs(noted, total):
+    killed = start("a", a=DONE | {"start": "s", "cost": 2})
+    killed.record = replace(killed.record, spent=noted)
+
+    assert spent_in([killed]) == total
 
 
 NEVER_RAN = FAILED | {"never_ran": True}
