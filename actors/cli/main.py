@@ -73,7 +73,7 @@ def main(
     except KeyboardInterrupt:
         return exit_codes.after_signal(signal.SIGINT)
     except Exception as error:  # users get one line, not a traceback
-        output.inform(f"internal error: {type(error).__name__}: {error}; please report it")
+        output.inform(_text_of(error))
         if "-vv" in words or "-vvv" in words:
             raise
         return exit_codes.LEFT_OR_DIED
@@ -89,6 +89,14 @@ def main(
     if output.exits_quickly and exit_now is not None and code == exit_codes.DONE:
         _exit_quickly(exit_now)
     return code
+
+
+def _text_of(error: Exception) -> str:
+    from cluster_reconciler.executors.providers import extras  # noqa: PLC0415  # slow
+
+    if cause := extras.missing_dependency(error):
+        return f"{cause}; {extras.reinstall_advice()}"
+    return f"internal error: {type(error).__name__}: {error}; please report it"
 
 
 def _run(

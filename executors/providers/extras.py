@@ -1,4 +1,4 @@
-"""Says how to install a library that only some providers need."""
+"""Says how to install a library that is missing."""
 
 import shlex
 import shutil
@@ -8,6 +8,7 @@ from importlib.util import find_spec
 from cluster_reconciler.executors.provider import ProviderError
 
 _PACKAGES = {"ssh": "asyncssh", "docker": "docker", "vast": "httpx", "ec2": "boto3"}
+_DEPENDENCIES = {"pykka", "msgspec", "loguru", "rich", "yaml", "packaging"}
 
 
 def require(extra: str, package: str = "") -> str:
@@ -30,6 +31,23 @@ def require(extra: str, package: str = "") -> str:
             advice = f"install OpenSSH's client, or {advice}"
         raise ProviderError(f"{cause}; {advice}")
     return package
+
+
+def missing_dependency(error: Exception) -> str:
+    """Say which library of every install is missing, or return "" if `error` has another cause.
+
+    After `git pull`, an editable install has the new code but not its new dependencies.
+    """
+    if isinstance(error, ModuleNotFoundError):
+        module = (error.name or "").partition(".")[0]
+        if module in _DEPENDENCIES:
+            return f"this install of cluster-reconciler lacks the module {module}"
+    return ""
+
+
+def reinstall_advice() -> str:
+    """Return the remedy for a `missing_dependency`."""
+    return f"install it again, as with `{install_command('-e .')}` in its clone"
 
 
 def install_command(package: str) -> str:

@@ -14,6 +14,7 @@ from typing import Any
 from urllib.parse import unquote
 
 from cluster_reconciler.executors import requirements
+from cluster_reconciler.executors.providers import extras
 from cluster_reconciler.executors.requirements import LOCK, OWN_CODE, PROJECT, UnusableRequirements
 from cluster_reconciler.executors.text import some
 
@@ -70,7 +71,7 @@ def _check_project(path: Path, variables: Container[str]) -> None:
         cause = "its dependencies are in [tool.poetry], which uv does not read"
         raise UnusableRequirements(cause, _EXPORT_POETRY)
     if names := _outdated_packages(path, variables):
-        cause = f"{LOCK} is outdated: it differs from {PROJECT} in {some([*names], 3)}"
+        cause = f"{LOCK} is outdated: it does not meet {PROJECT} in {some([*names], 3)}"
         remedy = "run `uv lock`"
         if not _outdated_packages(path, [_NO_SOURCES]):
             remedy += f', or if it was made with --no-sources, set env.{_NO_SOURCES} = "1"'
@@ -78,7 +79,12 @@ def _check_project(path: Path, variables: Container[str]) -> None:
 
 
 def _outdated_packages(project: Path, variables: Container[str]) -> tuple[str, ...] | None:
-    from cluster_reconciler.actors.shapes.checks.uv_lock import outdated_packages  # noqa: PLC0415  # slow
+    try:
+        from cluster_reconciler.actors.shapes.checks.uv_lock import outdated_packages  # noqa: PLC0415  # slow
+    except ModuleNotFoundError as error:
+        if cause := extras.missing_dependency(error):
+            raise UnusableRequirements(cause, extras.reinstall_advice()) from None
+        raise
 
     settings = _table(_text(project.with_name("uv.toml")))
     no_sources = _NO_SOURCES in variables or bool(settings.get("no-sources"))
