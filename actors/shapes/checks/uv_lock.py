@@ -2,14 +2,15 @@
 
 Nodes install a lock as it is, so nothing else notices an edit that was never locked.  The lock
 repeats the requirements from which it was made.  uv rewrites their markers, so both sides are
-compared by what they ask for on some usual machines.
+compared by what they ask for on some usual machines.  A difference does no harm if the locked
+packages meet the new requirement too.
 """
 
 import re
 import tomllib
 from collections.abc import Iterator
-from functools import lru_cache
-from typing import Any
+from functools import cache, lru_cache, partial
+from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from packaging.markers import Marker
@@ -30,11 +31,19 @@ _READ_OTHERWISE = r'version ((not )?in |\S+ "[\d.]+[a-z])'
 _OWN_ENTRY = r'(?m)^source = \{ (editable|virtual) = "\." \}'
 
 
+class _Installed(NamedTuple):
+    """Says on which machines a lock installs a package, or one of its extras."""
+
+    package: _Table
+    extra: str
+    places: set[int]
+
+
 @lru_cache(maxsize=4)
 def outdated_packages(
     project_text: str, lock_text: str, *, no_sources: bool = False
 ) -> tuple[str, ...] | None:
-    """Return the packages whose requirements have certainly changed since the lock was made.
+    """Return the packages whose requirements have changed, and which the lock does not meet.
 
     Return None if one of the files is not understood, or if a difference may have another cause.
     `no_sources` is that setting of uv, if it comes from outside the project's file.
@@ -50,6 +59,9 @@ def outdated_packages(
         names = _all_differences(project, lock, settings)
         if names and _may_be_current(project, lock, settings):
             return None
+        if names:
+            lock["packages"] = _packages_in(entries)
+            names &= {*_unmet(project, lock, _as_perhaps_locked(project, settings))}
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
         return None  # uv accepts more than the standards do, and reports what it cannot read.
     return tuple(sorted(names))
@@ -77,14 +89,139 @@ def _may_be_current(project: _Table, lock: _Table, settings: _Table) -> bool:
     replaced = (canonicalize_name(one["name"]) for one in settings.get("dependency-metadata", []))
     if lock["package"].get("name") in replaced:
         return True
-    # A lock does not record `--no-sources`, and release 0.6.0 has installed such a one if the
-    # project is dynamic.  Other projects must set it, or a new source would go unnoticed.
-    if "dynamic" in project.get("project", {}):
-        settings = {**settings, "no-sources": True}
+    settings = _as_perhaps_locked(project, settings)
     readings = [project]
     if "revision" not in lock:  # uv before 0.4.27 ignores the groups.
         readings.append({**project, "dependency-groups": {}})
     return not all(_all_differences(reading, lock, settings) for reading in readings)
+
+
+def _as_perhaps_locked(project: _Table, settings: _Table) -> _Table:
+    # A lock does not record `--no-sources`, and release 0.6.0 has installed such a one if the
+    # project is dynamic.  Other projects must set it, or a new source would go unnoticed.
+    if "dynamic" in project.get("project", {}):
+        return {**settings, "no-sources": True}
+    return settings
+
+
+def _packages_in(entries: list[str]) -> dict[str, list[_Table]]:
+    """Parse the lock's packages without their long lists of wheels.  A name may have several."""
+    packages: dict[str, list[_Table]] = {}
+    for entry in entries:
+        text = re.sub(r"(?ms)^wheels = \[$.*?^\]", "", entry)
+        package = tomllib.loads(f"[package]{text}")["package"]
+        packages.setdefault(package["name"], []).append(package)
+    return packages
+
+
+def _unmet(project: _Table, lock: _Table, settings: _Table) -> Iterator[str]:
+    """Yield the name of each requirement that the locked packages are not known to meet."""
+    machines = _machines(lock)
+    overrides = [*map(Requirement, settings.get("override-dependencies", []))]
+    constraints = [*map(Requirement, settings.get("constraint-dependencies", []))]
+    overridden = {canonicalize_name(override.name) for override in overrides}
+    # The lock does not say what other packages would ask for without an override.
+    yield from {one["name"] for one in lock.get("manifest", {}).get("overrides", [])} - overridden
+    copies = [entry for _, locked in _lists(project, lock, settings) for entry in locked]
+    for key in "overrides", "constraints":
+        copies += lock.get("manifest", {}).get(key, [])
+
+    for lines, roots in _selections(project, lock, settings):
+        installed = _installed(roots, lock["packages"], machines)
+        needed = [*map(Requirement, lines)]
+        for requirement in (*needed, *overrides, *constraints):
+            name = canonicalize_name(requirement.name)
+            wanted = _where(str(requirement.marker or ""), machines)
+            found = [part for part in installed.get(name, []) if part.places & wanted]
+            if requirement in needed and not _is_whole(requirement, found, wanted, copies):
+                yield name
+            is_replaced = name in overridden and requirement not in (*overrides, *constraints)
+            fits = all(_fits(requirement, part.package, copies, settings) for part in found)
+            if not (fits or is_replaced):
+                yield name
+
+
+def _selections(
+    project: _Table, lock: _Table, settings: _Table
+) -> Iterator[tuple[list[str], list[_Table]]]:
+    """Yield each list of requirements, with the locked dependencies that are installed for it."""
+    own = lock["package"]
+    table = project.get("project", {})
+    groups = _by_name(project.get("dependency-groups", {}))
+    locked = own.get("dev-dependencies") or lock.get("manifest", {}).get("dependency-groups", {})
+    defaults = settings.get("default-groups", ["dev"])
+    always = [*own.get("dependencies", [])]
+    for name in groups if defaults == "all" else defaults:
+        always += locked.get(canonicalize_name(name), [])
+    yield table.get("dependencies", []), always
+    yield settings.get("dev-dependencies", []), always + locked.get("dev", [])
+    for name in groups:
+        yield [*_lines_of(name, groups)], always + locked.get(name, [])
+    for name, lines in _by_name(table.get("optional-dependencies", {})).items():
+        yield lines, always + own.get("optional-dependencies", {}).get(name, [])
+
+
+def _installed(
+    roots: list[_Table], packages: dict[str, list[_Table]], machines: list[_Machine]
+) -> dict[str, list[_Installed]]:
+    """Follow the lock's dependencies from `roots`, and return what they install, by name."""
+    installed: dict[str, list[_Installed]] = {}
+    seen: dict[tuple[int, str], set[int]] = {}
+    where = cache(partial(_where, machines=machines))
+    edges = [(edge, where("")) for edge in roots]
+    while edges:
+        edge, reached = edges.pop()
+        for package in packages.get(edge["name"], []):
+            if any(edge[key] != package.get(key) for key in edge.keys() & {"version", "source"}):
+                continue
+            for extra in ("", *edge.get("extra", ()), *edge.get("extras", ())):
+                known = seen.setdefault((id(package), extra), set())
+                places = (reached & where(edge.get("marker", ""))) - known
+                if not places:
+                    continue
+                known |= places
+                installed.setdefault(edge["name"], []).append(_Installed(package, extra, places))
+                needs = package.get("dependencies", [])
+                if extra:
+                    needs = package.get("optional-dependencies", {}).get(extra, [])
+                edges += ((need, places) for need in needs)
+    return installed
+
+
+def _is_whole(
+    requirement: Requirement, found: list[_Installed], wanted: set[int], copies: list[_Table]
+) -> bool:
+    """Return whether the package and its required extras are on all the `wanted` machines."""
+    name = canonicalize_name(requirement.name)
+    asked = {extra for one in copies if one["name"] == name for extra in one.get("extras", ())}
+    # uv leaves out an extra that adds nothing.
+    empty = asked.difference(*(part.package.get("optional-dependencies", ()) for part in found))
+    return not any(
+        wanted.difference(*(part.places for part in found if part.extra == extra))
+        for extra in {"", *map(canonicalize_name, requirement.extras)} - empty
+    )
+
+
+def _fits(
+    requirement: Requirement, package: _Table, copies: list[_Table], settings: _Table
+) -> bool:
+    """Return whether a locked package has a version and an origin that the requirement allows."""
+    version = package.get("version")
+    if version and not requirement.specifier.contains(version, prereleases=True):
+        return False
+    name = package["name"]
+    locked = [entry for entry in copies if entry["name"] == name] or [{"name": name}]
+    origins = {*map(_origin, locked)}
+    possible = {*map(_origin, _possible_entries(requirement, settings))}
+    if settings.get("no-sources") and origins <= possible:
+        return True
+    # With a source for each platform or extra, one that is unchanged proves nothing.
+    plain = {_origin({"name": name})}
+    return bool(origins & possible) and origins - plain == possible - plain
+
+
+def _origin(entry: _Table) -> tuple[Any, ...]:
+    return _key({**entry, "extras": (), "specifier": ""})
 
 
 def _lists(

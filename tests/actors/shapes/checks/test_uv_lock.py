@@ -29,7 +29,8 @@ sources.own = { path = "./wheels/own-1.0-py3-none-any.whl" }
 @pytest.fixture(scope="module")
 def locked(tmp_path_factory):
     folder = tmp_path_factory.mktemp("locked")
-    for name in "tiny_one", "old", "own", "plot", "lint":
+    wheel(folder / "wheels", "tiny_one", needs=["limited"])
+    for name in "limited", "old", "own", "plot", "lint":
         wheel(folder / "wheels", name)
     (folder / "pyproject.toml").write_text(PROJECT)
     subprocess.run([UV, "lock", "-q", "--offline", "--no-cache"], cwd=folder, check=True)
@@ -44,26 +45,42 @@ def locked(tmp_path_factory):
         ("Tiny_One[Fast] (<2, >=1.0.0)", "tiny.one[fast]>=1,<2", ()),
         ("<= '3.10'", "< '3.11'", ()),
         ("\ndependencies =", '\ndynamic = ["dependencies"]\n#', ()),
-        ("<2", "<3", ("tiny-one",)),
-        ("[Fast]", "", ("tiny-one",)),
+        ("<2", "<3", ()),
+        (">=1.0.0", ">1", ("tiny-one",)),
+        ("[Fast]", "[slow]", ("tiny-one",)),
+        ("'3.10'", "'3.9'", ()),
+        ('"own"', '"own", "limited>=1"', ()),
+        ('"own"', '"own", "limited>=2"', ("limited",)),
+        ('"own"', '"own", "absent"', ("absent",)),
+        ('"own"', '"own", "lint"', ("lint",)),
+        ("sources.own", "#", ("own",)),
+        ("plot==1", "plot>=1", ()),
+        ("lint>=1", "lint>=0.5", ()),
+        ("lint>=1", "lint>=2", ("lint",)),
+        ("no-index = true", 'override-dependencies = ["limited==1"]', ()),
+        ("no-index = true", 'override-dependencies = ["limited==2"]', ("limited",)),
+        ("[Fast]", "", ()),
         ("'3.10'", "'3.11'", ("old",)),
-        (', "own"', "", ("own",)),
+        (', "own"', "", ()),
         ('"own"', '"own", "plot==1"', ("plot",)),
         ("own-1.0", "own-2.0", ("own",)),
         ("plot==1", "plot==2", ("plot",)),
-        ('{ include-group = "lint" }', "", ("lint",)),
-        ("limited<3", "limited<2", ("limited",)),
+        ('{ include-group = "lint" }', "", ()),
+        ("limited<3", "limited<2", ()),
+        ("limited<3", "limited<1", ("limited",)),
     ],
 )
-def test_only_an_edit_that_changes_a_requirement_outdates_the_lock(locked, old, new, names):
+def test_only_an_edit_that_the_lock_does_not_meet_outdates_it(locked, old, new, names):
     assert outdated_packages(PROJECT.replace(old, new), (locked / "uv.lock").read_text()) == names
 
 
 @pytest.mark.process
-def test_an_edited_pin_is_refused_also_with_a_dynamic_version(locked):
-    edited = PROJECT.replace('version = "1"', 'dynamic = ["version"]').replace("<2", "<3")
-    (locked / "pyproject.toml").write_text(edited)
+def test_with_a_dynamic_version_an_edited_pin_is_refused_unless_the_lock_meets_it(locked):
+    dynamic = PROJECT.replace('version = "1"', 'dynamic = ["version"]')
+    (locked / "pyproject.toml").write_text(dynamic.replace(">=1.0.0", ">=0.9"))
+    assert Group("w", command="true", requirements=locked / "pyproject.toml")
 
+    (locked / "pyproject.toml").write_text(dynamic.replace(">=1.0.0", ">=1.1"))
     with pytest.raises(ShapeFileError, match=r"in tiny-one.*run `uv lock`"):
         Group("w", command="true", requirements=locked / "pyproject.toml")
 
@@ -84,11 +101,32 @@ def test_another_revision_or_index_outdates_the_lock(line, settings, entry):
     project = f'project.dependencies = ["{line}"]\n[tool.uv]\n{settings}'
     lock = (
         'requires-python = ">=3.9"\n[[package]]\nname = "lab"\nsource = { virtual = "." }\n'
-        f'[package.metadata]\nrequires-dist = [{{ name = "a", {entry} }}]'
+        'dependencies = [{ name = "a" }]\n'
+        f'[package.metadata]\nrequires-dist = [{{ name = "a", {entry} }}]\n'
+        '[[package]]\nname = "a"\nversion = "2"'
     )
 
     assert outdated_packages(project, lock) == ()
     assert outdated_packages(project.replace("ONE", "TWO"), lock) == ("a",)
+
+
+@pytest.mark.parametrize(
+    ("line", "names"), [("a>=1", ()), ("a>=2", ("a",)), ("a>=2; python_version >= '3.11'", ())]
+)
+def test_a_lock_with_a_version_for_each_python_is_judged_for_each(line, names):
+    lock = """requires-python = ">=3.9"
+[[package]]
+name = "lab"
+source = { virtual = "." }
+dependencies = [
+    { name = "a", version = "1", marker = "python_full_version < '3.11'" },
+    { name = "a", version = "2", marker = "python_full_version >= '3.11'" },
+]
+metadata.requires-dist = [{ name = "a" }]
+"""
+    lock += "".join(f'[[package]]\nname = "a"\nversion = "{number}"\n' for number in (1, 2))
+
+    assert outdated_packages(f'project.dependencies = ["{line}"]', lock) == names
 
 
 PLAIN = 'project.dependencies = ["a"]\n'
