@@ -10,6 +10,7 @@ from pathlib import Path
 from cluster_reconciler.actors.records.format import SUFFIX, StartRecord
 from cluster_reconciler.actors.records.homes import logs_folder, state_home
 from cluster_reconciler.executors.origins import PROJECT_COPY, RESULTS
+from cluster_reconciler.executors.text import printable
 from cluster_reconciler.messages.records import JobRecord
 
 SCALARS = "scalars"
@@ -42,27 +43,49 @@ def keep_log(run: Path, home: str, job: JobRecord, *, is_sparing: bool = False) 
             _copy(f"{source}/{SCALARS}", f"{target}/{SCALARS}")
 
 
-def copy_to_project(start: StartRecord, project: str, jobs: list[JobRecord] | None = None) -> None:
+def copy_to_project(start: StartRecord, project: str, jobs: list[JobRecord] | None = None) -> str:
     """Copy the records of a start with `scalars` but no outputs from the state directory.
 
     They stay out of `outputs/`, which such a run may create itself, or send to its nodes.
     Nothing is linked, so that an edit in the project cannot reach the originals.  With `jobs`,
     only their logs and listings are looked at, since a sweep may have thousands.
+
+    Return a warning if the copy has failed, or else "".
     """
     if any(start.outputs_to.values()) or not any(group.scalars for group in start.groups):
-        return
+        return ""
     source = Path(state_home(project), RESULTS)
     others = {f"logs/{start.id}/**/*", "listings/*"}
     if jobs is not None:
         others = {f"logs/{start.id}/output/{log_name(job.node)}/**/*" for job in jobs}
         others |= {f"listings/{job.made_from.any_code}" for job in jobs}
-    with suppress(OSError):  # The project may be read-only or gone, and the originals remain.
+    home = Path(project, PROJECT_COPY)
+    try:
         for pattern in (start.id + SUFFIX, *sorted(others), "patches/*", "software/*"):
             for file in filter(Path.is_file, source.glob(pattern)):
-                Path(project, PROJECT_COPY).mkdir(exist_ok=True)
-                target = Path(project, PROJECT_COPY, RESULTS, file.relative_to(source))
+                _prepare(home)
+                target = home / RESULTS / file.relative_to(source)
                 target.parent.mkdir(parents=True, exist_ok=True)
                 _update(file, target)
+    except OSError as error:
+        cause = f"the records cannot be copied to {home}: {error.strerror or error}"
+        return printable(f"{cause}; check that folder and its disk, or keep {source}")
+    return ""
+
+
+def _prepare(home: Path) -> None:
+    """Create the folder of a project's copy, hidden from Git, since jobs may demand a clean tree.
+
+    A folder that has something in it stays as it is, because its user may be committing it.
+    """
+    home.mkdir(exist_ok=True)
+    if not any(home.iterdir()):
+        ignore = home / ".gitignore"
+        try:
+            ignore.write_text("*\n")
+        except OSError:
+            ignore.unlink(missing_ok=True)  # A full disk leaves an empty file.
+            raise
 
 
 def _update(source: Path, target: Path) -> None:

@@ -164,10 +164,11 @@ class StartFiles:
                 shutil.rmtree(self._waiting)
             self._note()
 
-    def keep_logs(self, *, of_all: bool = False) -> None:
+    def keep_logs(self, *, of_all: bool = False) -> str:
         """Save beside the records the logs of the jobs that have ended since the last call.
 
-        With `of_all`, save those of all jobs.  Then update the project's copy.  Raises OSError.
+        With `of_all`, save those of all jobs.  Then update the project's copy, and return the
+        warning of `copy_to_project`.  Raises OSError.
         """
         ids = [*self._jobs] if of_all else [*self._ended]
         self._ended = set()
@@ -177,7 +178,7 @@ class StartFiles:
             if job.start == self.start.id and home in self._files:
                 keep_log(self._store.parent, home, job, is_sparing=home == in_state)
                 own.append(job)
-        copy_to_project(self.start, self.start.project, None if of_all else own)
+        return copy_to_project(self.start, self.start.project, None if of_all else own)
 
     def _write_software(self) -> None:
         from cluster_reconciler.actors.records import software  # noqa: PLC0415  # rarely needed

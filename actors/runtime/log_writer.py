@@ -108,7 +108,8 @@ class LogWriter:
                     self._journal.prune(nodes)
         scalars.settle(is_last=True)
         try:
-            recorder.keep_logs()
+            if warning := recorder.keep_logs():
+                logger.warning("{}", warning)
         except OSError as error:
             logger.warning("the logs are not kept with the results: {}", error)
 

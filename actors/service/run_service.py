@@ -514,7 +514,8 @@ class RunService:
             if self._search is not None:
                 self._search.end(tries=False)
             try:
-                self.desired.cluster.internals.recorder.keep_logs()
+                if warning := self.desired.cluster.internals.recorder.keep_logs():
+                    self.warn(warning)
             except OSError as fault:
                 self.tell(printable(f"the logs are not kept with the results: {fault}"))
             self._run.end(left, error)

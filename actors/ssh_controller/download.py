@@ -29,8 +29,9 @@ def download_run(
     project = os.path.dirname(run.file) or run.directory
     homes = dict.fromkeys(run.outputs, "") or {state_home(project): project}
     faults = [download_records(link, *home) for home in homes.items()]
-    for start in () if run.outputs else read(homes).starts:
-        copy_to_project(start.record, project)
+    starts = () if run.outputs else read(homes).starts
+    for warning in {copy_to_project(start.record, project) for start in starts} - {""}:
+        inform(f"warning: {warning}")
     for folder in () if any(brought.values()) else obsolete:
         remove_live(folder)
     live.update()

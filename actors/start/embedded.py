@@ -344,7 +344,8 @@ class _Program:
             journal.flush()
             ScalarsFollower(folder.path, recorder, journal.flush).settle()
             with suppress(OSError):  # The archive has the logs too.
-                recorder.keep_logs()
+                if warning := recorder.keep_logs():
+                    logger.warning("{}", warning)
 
 
 def _locked(run_id: RunId, name: str, program: str, *, takes_over: bool) -> StoredRun:

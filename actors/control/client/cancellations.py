@@ -1,7 +1,7 @@
 """Cancels the jobs of an ended run, or undoes that, by appending to the run's records."""
 
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 
 from cluster_reconciler.actors.control.errors import RequestRefused
@@ -26,22 +26,22 @@ from cluster_reconciler.messages.chosen_jobs import chosen_jobs
 from cluster_reconciler.messages.records import JobRecord, task_key
 
 
-def cancel(folder: RunFiles, words: Sequence[str]) -> None:
+def cancel(folder: RunFiles, words: Sequence[str], warn: Callable[[str], object]) -> None:
     """Cancel the chosen jobs that have not succeeded.  Raises RequestRefused."""
     records, start = _last_start(folder)
     jobs = (job for job in _chosen(start, words) if not job.is_settled)
-    _append(records, start, [job.cancelled() for job in jobs])
+    _append(records, start, [job.cancelled() for job in jobs], warn)
     _update_status(folder)
 
 
-def undo(folder: RunFiles, words: Sequence[str]) -> None:
+def undo(folder: RunFiles, words: Sequence[str], warn: Callable[[str], object]) -> None:
     """Let a resumed run start the chosen cancelled jobs again.  Raises RequestRefused."""
     records, start = _last_start(folder)
     jobs = [job.uncancelled() for job in _chosen(start, words) if job.outcome == "cancelled"]
     if not jobs:
         cause = f"run {start.record.run} has ended, and none of these jobs is cancelled"
         raise RequestRefused(f"{cause}; `up --resume` runs what is not done")
-    _append(records, start, jobs)
+    _append(records, start, jobs, warn)
     _update_status(folder)
 
 
@@ -110,7 +110,9 @@ def _chosen(start: RecordedStart, words: Sequence[str]) -> list[JobRecord]:
     ]
 
 
-def _append(records: Records, start: RecordedStart, jobs: Iterable[JobRecord]) -> None:
+def _append(
+    records: Records, start: RecordedStart, jobs: Iterable[JobRecord], warn: Callable[[str], object]
+) -> None:
     """Add the records `jobs` to the files of `start`, and flush them.  Raises RequestRefused.
 
     A record goes to the file that holds its job or group.  A start without outputs has one file
@@ -139,4 +141,5 @@ def _append(records: Records, start: RecordedStart, jobs: Iterable[JobRecord]) -
         except OSError as error:
             cause = f"{file.path} cannot be written: {error.strerror}"
             raise RequestRefused(f"{cause}; correct that, and repeat the command") from None
-    copy_to_project(run, start.project)
+    if warning := copy_to_project(run, start.project):
+        warn(warning)

@@ -319,7 +319,7 @@ class Run:
             return self._change(protocol.Cancel(names), wait, timeout)
         from cluster_reconciler.actors.control.client import cancellations  # noqa: PLC0415  # slow
 
-        cancellations.cancel(self._run.readable(), names)
+        cancellations.cancel(self._run.readable(), names, self._run.warn)
         return self.status(details=False)
 
     def start(self, *names: str, wait: bool = True, timeout: Span | None = None) -> RunStatus:
@@ -331,7 +331,7 @@ class Run:
             return self._change(protocol.Start(names), wait, timeout)
         from cluster_reconciler.actors.control.client import cancellations  # noqa: PLC0415  # slow
 
-        cancellations.undo(self._run.readable(), names)
+        cancellations.undo(self._run.readable(), names, self._run.warn)
         return self.status(details=False)
 
     def _change(self, request: protocol.Request, wait: bool, timeout: Span | None) -> RunStatus:

@@ -45,7 +45,7 @@ class Sweep:
 
     def cancel(self, node):
         records = read(self.homes)
-        _append(records, records.starts[0], [job(node, "cancelled")])
+        _append(records, records.starts[0], [job(node, "cancelled")], pytest.fail)
 
     def outcomes(self):
         return {each.node: each.outcome for each in read(self.homes).jobs_of("r")}
@@ -105,9 +105,42 @@ def test_cancellations_count_whether_made_in_a_clone_or_with_or_without_the_orig
 
 @pytest.mark.process
 def test_a_committed_copy_that_grows_does_not_make_the_code_dirty(sweep, tmp_path):
-    git = "git init -q; git add .cluster-results; git -c user.name=a -c user.email=a@b commit -qm a"
+    git = "git init -q; git add -f .cluster-*; git -c user.name=a -c user.email=a@b commit -qm a"
     subprocess.run(git, shell=True, check=True, cwd=tmp_path)
 
     sweep.record(job("b", "succeeded"))
 
     assert not commit_in(str(tmp_path)).is_dirty
+
+
+@pytest.mark.process
+def test_a_new_copy_leaves_gits_tree_clean_and_git_clean_loses_no_result(sweep, tmp_path):
+    def git(words):
+        return subprocess.check_output(["git", *words.split()], cwd=tmp_path, text=True)
+
+    git("init -q")
+    assert git("status --porcelain -uall .cluster-results") == ""
+
+    git("clean -fdx .cluster-results")
+    assert (sweep.copy.exists(), sweep.outcomes()) == (False, {"a": "failed"})
+
+    sweep.record(job("b", "succeeded"))
+    assert (sweep.copy.exists(), git("status --porcelain -uall .cluster-results")) == (True, "")
+
+
+def test_a_copy_that_git_can_see_stays_visible(sweep):
+    ignore = Path(sweep.homes[1], ".gitignore")
+    ignore.unlink()
+
+    sweep.record(job("b", "succeeded"))
+
+    assert not ignore.exists()
+
+
+def test_a_project_that_is_gone_is_reported_and_not_created_again(sweep, tmp_path):
+    gone = Sweep(str(tmp_path / "gone"))
+
+    warning = copy_to_project(gone.start, gone.start.project)
+
+    assert all(home in warning for home in gone.homes)
+    assert not (tmp_path / "gone").exists()

@@ -84,7 +84,7 @@ def test_a_pattern_mended_after_the_run_gives_numbers_from_the_kept_logs(user):
 def test_a_sweep_without_outputs_outlasts_the_state_directory(user, tmp_path, monkeypatch, code):
     # given a finished sweep, whose records were committed
     def commit():
-        git = "git init -q; git add -A; git -c user.name=a -c user.email=a@b commit -qm all"
+        git = "git init -q; git add -Af; git -c user.name=a -c user.email=a@b commit -qm all"
         subprocess.run(git, shell=True, check=True)
 
     sweep = SWEEP.replace("HERE", os.getcwd()).replace("m.csv", "/dev/null") + f'{code} = "."'
@@ -116,7 +116,8 @@ def test_a_project_that_cannot_take_the_records_still_has_its_results(user):
     Path("go").touch()
     Path(".cluster-results").touch()
 
-    assert "warning" not in user("up") + user("results")
+    assert user("up").count("the records cannot be copied to") == 1
+    assert "warning" not in user("results")
 
     shutil.rmtree(ended_runs()[0].path)
     assert cells("loss") == [7, 5]
