@@ -10,6 +10,7 @@ import shutil
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -24,12 +25,14 @@ from cluster_reconciler.actors.records.reader import (
     spent_in,
 )
 from cluster_reconciler.actors.records.writer import KEPT, RecordFile, note_start, noted_start
-from cluster_reconciler.actors.store.file import Stored
 from cluster_reconciler.executors.origins import RESULTS, names_in
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.synced import write_whole
 from cluster_reconciler.messages.lives import Software
 from cluster_reconciler.messages.records import JobRecord
+
+if TYPE_CHECKING:
+    from cluster_reconciler.actors.store.file import Stored
 
 
 class StartFiles:
@@ -208,7 +211,7 @@ class StartFiles:
         return self._files[home]
 
 
-def with_recorded_spend(stored: Stored, start: StartRecord) -> Stored:
+def with_recorded_spend(stored: "Stored", start: StartRecord) -> "Stored":
     """Return what is left of a damaged state file, with at least the spend that the records show.
 
     `start` is the run's `noted_start`.
