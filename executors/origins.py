@@ -82,6 +82,8 @@ class Origin(Struct, frozen=True, kw_only=True, tag_field="type", tag="origin"):
     """A digest of all fetched files, which begins with DIGEST_PREFIX, or "" if none was taken."""
     absent_at_start: tuple[str, ...] | UnsetType = UNSET
     """The outputs that a `workdir` on a host lacked before the job.  They have no older rows."""
+    written: tuple[str, ...] | UnsetType = UNSET
+    """The required outputs that the job has written.  They count for its next try."""
 
     def was_absent(self, glob: str) -> bool:
         """Return whether `glob` certainly matched no file before the job's first start there."""
@@ -201,6 +203,16 @@ def find(folder: str, fetch: str, listed: Listing = names_in) -> str | None:
     return folder if os.path.isdir(folder) and read(folder) is None else None
 
 
+class Demand(Struct, frozen=True):
+    """Says what a job must have written, for the fetch of its outputs."""
+
+    required: tuple[str, ...]
+    carried_files: frozenset[str] = frozenset()
+    """The files that tries on earlier machines have written."""
+    is_strict: bool = False
+    """Whether the group has `require_outputs = "written"`."""
+
+
 class Stamp:
     """Labels the output folders of one download with a record of the job that produced them.  Its
     methods may raise OSError.
@@ -215,6 +227,8 @@ class Stamp:
         """
         self.needs_digest = needs_digest
         self.absent_at_start: tuple[str, ...] = ()
+        self.demand: Demand | None = None
+        self.written: tuple[str, ...] | UnsetType = UNSET
         self.id, self._describe = os.urandom(6).hex(), describe
         self._placed: set[str] = set()
 
@@ -259,7 +273,10 @@ class Stamp:
     def _label(self, digest: str) -> Origin:
         origin = self._describe(self.id)
         return replace(
-            origin, digest=digest or origin.digest, absent_at_start=self.absent_at_start or UNSET
+            origin,
+            digest=digest or origin.digest,
+            absent_at_start=self.absent_at_start or UNSET,
+            written=self.written,
         )
 
 

@@ -526,8 +526,8 @@ class HasBootOptions(Protocol):
 
     @property
     def boot_options(self) -> Collection[str]:
-        """Return which of these are supported: "ready.http", "stop_signal", "before_stop", "inputs"
-        and "requirements".
+        """Return which of these are supported: "ready.http", "stop_signal", "before_stop",
+        "inputs", "requirements" and 'require_outputs = "written"'.
         """
 
 

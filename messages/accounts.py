@@ -28,6 +28,8 @@ class JobAccount(Struct, frozen=True, kw_only=True, gc=False):
     fetch: str = ""
     """The id by which that folder is found after a move."""
     missing_outputs: tuple[str, ...] = ()
+    unwritten_outputs: tuple[str, ...] = ()
+    """The entries of `outputs` that exist, but to which the successful job has written no file."""
     checkpoint: str = ""
     checkpoint_at: datetime | None = None
     is_torn: bool = False
@@ -53,6 +55,7 @@ def account_in(job: JobRecord, home: str) -> JobAccount:
         outputs=job.outputs and f"{home}/{job.outputs}",
         fetch=job.fetch,
         missing_outputs=job.missing_outputs,
+        unwritten_outputs=job.unwritten_outputs,
         checkpoint=job.checkpoint and f"{home}/{job.checkpoint}",
         checkpoint_at=job.checkpoint_at,
         is_torn=job.is_torn,

@@ -16,7 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.messages import ClusterShape
-from cluster_reconciler.messages.lifecycle import tidy_name
+from cluster_reconciler.messages.lifecycle import Lifecycle, tidy_name
 from cluster_reconciler.messages.lives import Presumed
 from cluster_reconciler.messages.reads import Reads
 from cluster_reconciler.messages.records import (
@@ -51,6 +51,7 @@ from cluster_reconciler.messages.verdicts import (
     NotDone,
     OldCheckpoint,
     OutputAdded,
+    OutputLacking,
     OutputsEdited,
     OutputsGone,
     Part,
@@ -92,6 +93,8 @@ class Wanted(Struct, frozen=True, gc=False):
     """The files that `files` in a `matrix` matches now, but that belong to none of the tasks."""
     tags: dict[str, Tag] = {}
     """The group's tag on each provider whose images are to be compared."""
+    lifecycle: Lifecycle | None = None
+    """The group's present settings, which say what outputs it requires."""
 
     @property
     def is_matrix(self) -> bool:
@@ -158,6 +161,7 @@ def wanted_in(shape: ClusterShape) -> dict[str, Wanted]:
             tuple(task_key(group.group_id, *task) for task in shape.tasks_of(group).items()),
             group.after,
             group.boot.lifecycle.together,
+            lifecycle=group.boot.lifecycle,
         )
         for group in shape.groups
         if group.boot.lifecycle and group.boot.lifecycle.is_job
@@ -560,10 +564,32 @@ def _verdicts(
             yield task, NotDone(reasons)
         elif (condition := outputs.get(record.id, "intact")) in _ALTERED:
             yield task, Stale((*reasons, _ALTERED[condition]))
+        elif lacking := _lacking(record, group.lifecycle):
+            yield task, Stale((*reasons, *map(OutputLacking, lacking)))
         elif condition == "unchecked" and isinstance(verdict, Done):
             yield task, replace(verdict, unknown=(*verdict.unknown, "outputs"))
         else:
             yield task, verdict
+
+
+def _lacking(success: JobRecord, lifecycle: Lifecycle | None) -> tuple[str, ...]:
+    """Return the outputs for whose lack the job would fail under the present settings."""
+    if lifecycle is None or not lifecycle.require_outputs:
+        return ()
+    if success.outputs and not (success.missing_outputs or success.unwritten_outputs):
+        return ()
+    task = lifecycle.with_values(success.values)
+
+    def within(entries: tuple[str, ...]) -> tuple[str, ...]:
+        return tuple(path for path in task.outputs if any(_covers(old, path) for old in entries))
+
+    missing = within(success.missing_outputs)
+    unwritten = within(success.unwritten_outputs)
+    if not success.outputs:
+        if not (task.names_results or unwritten):
+            missing = task.outputs  # A record does not list a missing `summary`.
+        unwritten = task.outputs  # Older releases did not record that a folder was empty.
+    return task.lacking(missing, unwritten)
 
 
 def _changed_settings(old: Settings, new: Settings) -> Iterator[Change]:

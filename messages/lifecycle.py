@@ -45,6 +45,10 @@ _AS_TEXT = str.maketrans({wildcard: f"[{wildcard}]" for wildcard in "*?["})
 
 RestartPolicy = Literal["always", "on-failure", "never"]
 RestartOn = Literal["same-machine", "new-machine"]
+WRITTEN = "written"
+"""The value of `require_outputs` with which only files that a try has written count."""
+WRITTEN_OPTION = 'require_outputs = "written"'
+"""The name of that setting in a provider's `boot_options`."""
 
 
 class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
@@ -105,7 +109,7 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
     """The variables of the `matrix` whose values name a file or folder that belongs to the row."""
     row_folder: str = ""
     """The absolute local path at which those values begin.  `Group` and the loader fill it in."""
-    require_outputs: bool = False
+    require_outputs: bool | Literal["written"] = False
     """Whether a job that exits with 0 has failed if it lacks its results.  See `lacking`."""
     max_failures: int | None = None
     """How many of the group's tasks may fail for good before no further one begins."""
@@ -185,6 +189,16 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         paths = self.without_summary(self.outputs)
         return tuple(path for path in paths if path not in self.checkpoints) or paths
 
+    @property
+    def required_outputs(self) -> tuple[str, ...]:
+        """Return the entries of `outputs` that `require_outputs` looks at."""
+        return self.main_outputs or self.outputs
+
+    @property
+    def requires_written(self) -> bool:
+        """Return whether only files that a try has written count as outputs."""
+        return self.require_outputs == WRITTEN
+
     def without_summary(self, missing: Iterable[str]) -> tuple[str, ...]:
         """Remove the job's `summary` file from a list of missing outputs.
 
@@ -193,12 +207,15 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         spellings = self.summary, self.summary.translate(_AS_TEXT)
         return tuple(path for path in missing if path not in spellings)
 
-    def lacking(self, missing: tuple[str, ...]) -> tuple[str, ...]:
+    def lacking(self, missing: tuple[str, ...], unwritten: tuple[str, ...] = ()) -> tuple[str, ...]:
         """Return those of the `missing` entries of `outputs` that `require_outputs` insists on.
 
-        A glob may match nothing, as long as another of the main outputs exists.
+        A glob may match nothing, as long as another of the main outputs exists.  With "written",
+        the `unwritten` entries count as missing.
         """
-        required = self.main_outputs or self.outputs
+        if self.requires_written:
+            missing += unwritten
+        required = self.required_outputs
         absent = tuple(path for path in required if path in missing)
         if absent == required:
             return absent

@@ -291,6 +291,8 @@ class Fetched(Struct, frozen=True, gc=False, tag=True):
 
     The reconciler fills it in, unless the checkpoints are `WHOLE`, which implies it.
     """
+    unwritten: tuple[str, ...] | UnsetType = UNSET
+    """The required entries of `outputs` that exist, but hold no file that a try has written."""
 
     @property
     def integrity(self) -> Integrity:

@@ -200,6 +200,8 @@ class JobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
     outputs: str = ""
     """The folder that the outputs were fetched to, relative to `outputs_to`."""
     missing_outputs: tuple[str, ...] = ()
+    unwritten_outputs: tuple[str, ...] = ()
+    """The entries of `outputs` that exist, but to which the successful job has written no file."""
     fetch: str = ""
     """The id of the fetch, by which the folder is found after a move to `earlier/`."""
     fetched_at: datetime | None = None

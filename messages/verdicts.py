@@ -113,13 +113,19 @@ class OutputsEdited(Struct, frozen=True, gc=False, tag=True):
     """A file in the job's fetched outputs differs from what the job produced."""
 
 
+class OutputLacking(Struct, frozen=True, gc=False, tag=True):
+    """The job has succeeded without an output that `require_outputs` now insists on."""
+
+    path: str
+
+
 class RowRemoved(Struct, frozen=True, gc=False, tag=True):
     """The table of the `matrix` no longer has the job's row, which was edited or deleted."""
 
     table: str
 
 
-Reason = Change | OldCheckpoint | OutputsGone | OutputsEdited | RowRemoved
+Reason = Change | OldCheckpoint | OutputsGone | OutputsEdited | OutputLacking | RowRemoved
 
 Part = Literal[
     "code",

@@ -59,7 +59,7 @@ workdir = "."                # runs in this folder, so its results stay here
 # copy = "."
 # outputs = ["model.pt"]     # fetched to outputs/worker-0/
 
-# require_outputs = true     # a job that exits with 0 but lacks its outputs has failed
+# require_outputs = "written"  # a job that exits with 0 without writing its outputs has failed
 # max_failures = 3           # once so many tasks of a sweep have failed, the rest are skipped
 
 {requirements}\

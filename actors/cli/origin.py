@@ -75,6 +75,7 @@ def origin(options: Options, output: Output) -> int:
         elif options.json:
             named = msgspec.to_builtins(record) | {"folder": printable(folder)}
             del named["digest"]  # A copy of small outputs has none, but must show the same origin.
+            named.pop("written", None)  # It serves only the next try.
             named["patch"] = printable(patch) or None
             named["changed_since_checkpoint"] = changed
             named["python"] = software.python

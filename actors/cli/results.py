@@ -22,7 +22,7 @@ from cluster_reconciler.actors.control.api.jobs import (
 )
 from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
 from cluster_reconciler.actors.control.api.short_status import unlisted_in
-from cluster_reconciler.actors.control.api.stale_jobs import notes_of, stale_lines
+from cluster_reconciler.actors.control.api.stale_jobs import notes_of, stale_lines, unwritten_note
 from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.selection import files_of, hint
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
@@ -84,6 +84,8 @@ def result_lines(
             yield f"    {printable(causes.shortened(row[0].error, row[0].node))}"
         if missing := Counter(name for node in row for name in node.missing_outputs):
             yield printable(f"    missing outputs: {', '.join(missing)}")
+        if note := unwritten_note(name for node in row for name in node.unwritten_outputs):
+            yield printable(f"    {note}")
     yield from map(printable, _notes_on(jobs, numbers or {}))
     with_remarks = not condensed or is_controller()
     yield from map(printable, stale_lines(jobs, unlisted_in(status), with_remarks=with_remarks))

@@ -90,9 +90,10 @@ class Moment(Struct, frozen=True, dict=True):
             if node is None:
                 queued.append(name)
             elif succeeded in conditions[name] and (life := node.life):
-                missing = life.fetch.missing if type(life.fetch) is Fetched else ()
+                fetch = life.fetch
+                lacks = (fetch.missing, fetch.unwritten) if type(fetch) is Fetched else None
                 provider = node.record.desired.provider
-                successes[life.code, life.version, pins.get(name), missing, provider].append(name)
+                successes[life.code, life.version, pins.get(name), lacks, provider].append(name)
         return queued, successes.values()
 
     def status(self, unlisted: Unlisted = NONE_UNLISTED) -> ClusterStatus:

@@ -566,6 +566,7 @@ def _with_paths(job: JobRecord, node: ManagedNode, account: JobAccount) -> tuple
         outputs=outputs,
         fetch=outputs and account.fetch,
         missing_outputs=account.missing_outputs,
+        unwritten_outputs=account.unwritten_outputs,
         checkpoint=checkpoint if is_inside(checkpoint) else "",
         checkpoint_at=account.checkpoint_at,
         is_torn=account.is_torn,

@@ -32,6 +32,10 @@ def account_of(node: ManagedNode, result: Result | None) -> JobAccount:
     if outcome == "cancelled" and life.result is JobResult.SUCCEEDED:
         life = Life()  # It was to run again, so its old outputs are out of date.
     missing = life.fetch.missing if type(life.fetch) is Fetched else ()
+    unwritten: tuple[str, ...] = ()
+    # In a gang, it is normal that only one member writes.
+    if outcome == "succeeded" and type(life.fetch) is Fetched and not lifecycle_of(node).together:
+        unwritten = life.fetch.unwritten or ()
     return JobAccount(
         outcome=outcome,
         cause=_cause_text(result),
@@ -43,6 +47,7 @@ def account_of(node: ManagedNode, result: Result | None) -> JobAccount:
         outputs=life.outputs,
         fetch=life.outputs and life.origin,
         missing_outputs=missing and lifecycle_of(node).without_summary(missing),
+        unwritten_outputs=unwritten,
         checkpoint=life.saved_to,
         checkpoint_at=life.saved_at,
         is_torn=life.is_torn,

@@ -22,6 +22,7 @@ from cluster_reconciler.messages.verdicts import (
     LibraryChanged,
     OldCheckpoint,
     OutputAdded,
+    OutputLacking,
     OutputsEdited,
     OutputsGone,
     Reason,
@@ -90,6 +91,8 @@ def reason_text(reason: Reason | Along) -> str:  # noqa: PLR0912 - one arm for e
             return PARTLY_GONE if is_partial else GONE
         case OutputsEdited():
             return "its outputs were edited"
+        case OutputLacking(path):
+            return f"the required output {path} was not written"
         case RowRemoved(table):
             return f"its row is no longer in {table}"
         case Along(group, cause):

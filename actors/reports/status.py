@@ -201,6 +201,8 @@ class NodeStatus(Struct, frozen=True, gc=False):
     """The node that holds the shared machine on which this task runs, or None if there is none."""
     starts_alone: bool = False
     """Whether the node is in a scheduler's queue and will start even without a reconciler."""
+    unwritten_outputs: tuple[str, ...] = ()
+    """The entries of `outputs` that exist, but to which the successful job has written no file."""
 
 
 class StatusCounts(Struct, frozen=True, gc=False):

@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping
 from datetime import datetime, timedelta
 from enum import Enum, auto
 
-from msgspec import Struct
+from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.store.file import RESERVED_IDS, Stored, StoredAttempt, shared_part
@@ -195,7 +195,7 @@ def _success(offer: OfferedJob, size: int, command: str, at: datetime) -> Life:
     return replace(
         _fetched(offer),
         end=Ending(EndCause.EXIT, at, "", 0, _duration_of(job), JobResult.SUCCEEDED),
-        fetch=Fetched(missing=job.missing_outputs),
+        fetch=Fetched(missing=job.missing_outputs, unwritten=job.unwritten_outputs or UNSET),
         size=size,
         result=JobResult.SUCCEEDED,
         version=Version(job.made_from.code or "", command),

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.records.commits import commit_of
 from cluster_reconciler.actors.records.details import with_folder
+from cluster_reconciler.actors.runtime.expected_outputs import demand_of
 from cluster_reconciler.actors.runtime.saves import Kill, judged, kill_of
 from cluster_reconciler.actors.store.file import RunStore, StoreRefused
 from cluster_reconciler.decider import ClusterState, JobResult, Life, ManagedNode
@@ -116,6 +117,7 @@ class Provenance:
             needs_digest=bool(life.end and life.end.result) and not node.record.desired.values,
         )
         if type(command) is FetchOutputs:
+            stamp.demand = stamp.demand or demand_of(lifecycle_of(node), life)
             self._stamps[node.attempt] = stamp
         token = origins.STAMP.set(stamp)  # A destroy may rescue files.
         try:

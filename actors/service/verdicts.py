@@ -163,7 +163,7 @@ def _batched(
                 done[task] = job
             continue
         like, condition = unsorted.pop(name), condition_of(job) if job.outputs else "intact"
-        facts = like, condition, job.made_from, job.inputs, job.run
+        facts = like, condition, job.made_from, job.inputs, job.run, bool(job.outputs)
         # The earliest start decides which files of a `workdir` count as edited since.
         is_earlier = start is not None and (first_start is None or start < first_start)
         if is_earlier or facts != shared:
@@ -210,7 +210,11 @@ def _wanted(
     others = tuple(group for group in shape.groups if group.group_id not in trimmed)
     keys = [*(task_key(job.group, job.node, job.values) for job in status.nodes), *unlisted]
     return wanted_in(replace(shape, groups=others)) | {
-        g.group_id: Wanted(tuple([key for key in keys if key[0] == g.group_id]), g.after)
+        g.group_id: Wanted(
+            tuple([key for key in keys if key[0] == g.group_id]),
+            g.after,
+            lifecycle=g.boot.lifecycle,
+        )
         for g in shape.groups
         if g.group_id in trimmed
     }

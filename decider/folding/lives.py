@@ -306,7 +306,8 @@ def fold_fetch(
         if type(answer) is Fetched:
             life = _choose_resume_source(node, life, answer)
             if life.has_succeeded and lifecycle_of(node).require_outputs:
-                life = replace(life, lacks=lifecycle_of(node).lacking(answer.missing))
+                lacks = lifecycle_of(node).lacking(answer.missing, answer.unwritten or ())
+                life = replace(life, lacks=lacks)
         return _counted_if_in_vain(node, life)
     if type(life.fetch) is NotFetched:
         return node  # The outputs were abandoned while this poll was running.

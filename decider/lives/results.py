@@ -21,7 +21,7 @@ from cluster_reconciler.decider.lives.groups import (
 )
 from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.state import ManagedNode, lifecycle_of
-from cluster_reconciler.messages import LogicalNodeId, NodeGroupId, NotFetched
+from cluster_reconciler.messages import Fetched, LogicalNodeId, NodeGroupId, NotFetched
 
 
 class Result(Struct, frozen=True, gc=False):
@@ -97,7 +97,9 @@ def result_of(life: Life) -> Result:
     if life.result is JobResult.FAILED:
         return Result(JobResult.FAILED, life.verdict)
     if life.lacks:
-        cause = f"exited with code 0 without making {', '.join(life.lacks)} (require_outputs)"
+        has_unwritten = type(life.fetch) is Fetched and life.fetch.unwritten
+        verb = "writing to" if has_unwritten else "making"
+        cause = f"exited with code 0 without {verb} {', '.join(life.lacks)} (require_outputs)"
         return Result(JobResult.FAILED, f"{cause}; correct the command or `outputs`")
     return Result(JobResult.FAILED, life.fetch) if type(life.fetch) is NotFetched else _SUCCESS
 

@@ -5,6 +5,7 @@
     begun                    dated to the first command's start; older files are not its results
     outputs.json             the declared outputs, and whether they were fetched since the start
     found.json               with a `workdir`: the files that the outputs matched before the start
+    in-vain                  a fetch has found that the results are not written; see `written.py`
 
 Outputs are globs as in a shell, with `**` for any depth.  A matched folder counts with all that is
 in it.  Functions raise OSError.
@@ -49,6 +50,7 @@ Once a limit is reached, jobs without `outputs` no longer have their folders pre
 are checked before a folder is added, so a single folder may have any size.
 """
 BEGUN, OUTPUTS_FILE, FOUND_FILE = "begun", "outputs.json", "found.json"
+IN_VAIN = "in-vain"
 ALL_MADE, CARRIED_MAX = ".cluster-reconciler-made*", 2 * 10**9
 """In a list of paths to fetch, `ALL_MADE` means "every file that the command has created".
 
@@ -372,17 +374,20 @@ def own_outputs(
         return is_fetched(f"/{path}/") or left_out(path)
 
     outputs = list_outputs(workdir, paths, is_foreign)
-    holders = {above for path in unchanged for above in _all_above(path)}
-    for entry in (entry for entry in outputs.entries if not stat.S_ISDIR(entry.mode)):
-        holders.difference_update(_all_above(entry.path))
-    entries = [
-        entry for entry in outputs.entries if holders.isdisjoint(_all_above(f"{entry.path}/"))
-    ]
+    entries = without_emptied(outputs.entries, unchanged)
     missing = [glob for glob in paths if not any(covers(glob, entry.path) for entry in entries)]
     absent = baseline.get("absent", ())
     return outputs._replace(
         entries=entries, missing=missing, unchanged=unchanged, absent_at_start=absent
     )
+
+
+def without_emptied(entries: list[Entry], unchanged: Sequence[str]) -> list[Entry]:
+    """Drop the folders that hold only `unchanged` files, which are left out."""
+    holders = {above for path in unchanged for above in _all_above(path)}
+    for entry in (entry for entry in entries if not stat.S_ISDIR(entry.mode)):
+        holders.difference_update(_all_above(entry.path))
+    return [entry for entry in entries if holders.isdisjoint(_all_above(f"{entry.path}/"))]
 
 
 def version_of(path: str) -> list[int]:
@@ -601,6 +606,8 @@ def _has_missed_results(folder: str, paths: Sequence[str], missing: Sequence[str
 
     `paths` lists all the patterns, and `missing` those that matched no file.
     """
+    if os.path.exists(os.path.join(folder, IN_VAIN)):
+        return _has_succeeded(folder)
     life = read_life(folder) if missing else None
     results = life.get("results", paths) if life else paths
     return may_be_mistyped(paths, missing, results) and _has_succeeded(folder)

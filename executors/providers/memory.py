@@ -51,6 +51,7 @@ from cluster_reconciler.messages import (
     SwactorId,
     SwactorJoined,
 )
+from cluster_reconciler.messages.lifecycle import WRITTEN_OPTION
 from cluster_reconciler.messages.pools import Place, Turn
 
 __all__ = [
@@ -72,7 +73,14 @@ class MemoryProvider:
     """A provider for tests, with in-memory machines.  Its attributes may be changed at any time."""
 
     machine_prices = "free"
-    boot_options = ("ready.http", "stop_signal", "before_stop", "inputs", "requirements")
+    boot_options = (
+        "ready.http",
+        "stop_signal",
+        "before_stop",
+        "inputs",
+        "requirements",
+        WRITTEN_OPTION,
+    )
 
     def __init__(
         self,

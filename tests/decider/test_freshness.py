@@ -14,6 +14,7 @@ from cluster_reconciler.messages.freshness import (
     to_run,
     wanted_in,
 )
+from cluster_reconciler.messages.lifecycle import Lifecycle
 from cluster_reconciler.messages.reads import Reads
 from cluster_reconciler.messages.records import (
     OWN_FILES,
@@ -42,6 +43,7 @@ from cluster_reconciler.messages.verdicts import (
     NotDone,
     OldCheckpoint,
     OutputAdded,
+    OutputLacking,
     OutputsEdited,
     OutputsGone,
     SettingChanged,
@@ -349,8 +351,13 @@ def test_a_rerun_that_another_task_forces_names_that_tasks_group_as_the_cause():
 def test_the_staleness_check_covers_the_tasks_of_every_job_but_no_services():
     groups = service("web"), grid("1e-3", name="trial"), gang("best", 2, after=("trial",))
     assert wanted_in(shape(*groups)) == {
-        "trial": Wanted((("trial", (("x", "1e-3"),)),)),
-        "best": Wanted((("best", "best-0"), ("best", "best-1")), ("trial",), is_gang=True),
+        "trial": Wanted((("trial", (("x", "1e-3"),)),), lifecycle=groups[1].boot.lifecycle),
+        "best": Wanted(
+            (("best", "best-0"), ("best", "best-1")),
+            ("trial",),
+            is_gang=True,
+            lifecycle=groups[2].boot.lifecycle,
+        ),
     }
 
 
@@ -578,3 +585,33 @@ def test_a_result_of_a_provider_without_a_table_is_judged_by_the_other_entries(o
     )
 
     assert found.verdicts == {ONE: verdict}
+
+
+@pytest.mark.parametrize(
+    ("key", "outputs", "recorded", "lacking"),
+    [
+        (False, "a", {"missing_outputs": ("a",)}, ""),
+        (True, "a", {}, ""),
+        (True, "a b", {"missing_outputs": ("a",)}, "a"),
+        (True, "b", {"missing_outputs": ("a",)}, ""),
+        (True, "a b*", {"missing_outputs": ("b*",)}, ""),
+        (True, "./a/x", {"missing_outputs": ("a",)}, "./a/x"),
+        (True, "$lr.pt", {"missing_outputs": ("1.pt",)}, "1.pt"),
+        (True, "numbers", {"outputs": ""}, "numbers"),
+        (True, "a", {"unwritten_outputs": ("a",)}, ""),
+        (True, "a", {"outputs": ""}, ""),
+        ("written", "a", {"unwritten_outputs": ("a",)}, "a"),
+        ("written", "a", {"outputs": ""}, "a"),
+    ],
+)
+def test_a_success_that_require_outputs_would_now_fail_is_stale(key, outputs, recorded, lacking):
+    run = Pipeline()
+    run.amend(TWO, outputs="trial-1")
+    run.amend(ONE, **{"outputs": "trial-0", "values": {"lr": "1"}, **recorded})
+
+    keys = Lifecycle(outputs=tuple(outputs.split()), summary="numbers", require_outputs=key)
+    run.wanted["trial"] = replace(run.wanted["trial"], lifecycle=keys)
+
+    assert run.verdict(ONE) == (stale(OutputLacking(lacking)) if lacking else Done())
+    assert run.runs(Mode.STALE) == ({ONE, BEST} if lacking else set())
+    assert not run.runs(Mode.RESUME)

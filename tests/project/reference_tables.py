@@ -62,6 +62,8 @@ def type_of(name, key):
     form = key.types[0]
     if key.choices:
         return codes(f'"{choice}"' for choice in key.choices)
+    if form is bool and key.word:
+        return f'boolean or `"{key.word}"`'
     if name == "provider":
         return "string or list"
     if name == "matrix":

@@ -32,6 +32,7 @@ from cluster_reconciler.actors.control.api.reports import (
     UsageView,
 )
 from cluster_reconciler.actors.control.api.short_status import all_nodes, job_states, unlisted_in
+from cluster_reconciler.actors.control.api.stale_jobs import unwritten_note
 from cluster_reconciler.actors.control.client.reader import LAST_LINES
 from cluster_reconciler.actors.control.client.selection import current_directory, files_of, hint
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
@@ -294,6 +295,8 @@ def unlisted_lines(status: RunStatus) -> Iterator[str]:
         remark = f": {like.error}" if like.error else ""
         if like.missing_outputs:
             remark += f", with missing outputs: {', '.join(like.missing_outputs)}"
+        if like.unwritten_outputs:
+            remark += f", and {unwritten_note(like.unwritten_outputs)}"
         counts[like.group, state, like.waits_for, remark] += len(tasks.names)
     for (group, state, waits_for, remark), count in counts.items():
         waiting = "waiting" if count == 1 else "each waiting"
@@ -351,6 +354,7 @@ def node_lines(status: RunStatus, *, verbose: bool = False) -> Iterator[str]:
         "checkpoint": node.checkpoint and short_path(node.checkpoint),
         "saved": _saved(node, now),
         "missing outputs": ", ".join(node.missing_outputs),
+        "wrote nothing to": ", ".join(node.unwritten_outputs),
         "code": "older than `copy` or the image's tag" if node.has_old_code else "",
         "command": "older than its group's" if node.has_old_command else "",
         "stale": "; ".join(node.stale or ()),

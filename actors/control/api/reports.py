@@ -313,6 +313,8 @@ class NodeView(Struct, frozen=True, gc=False):
     """Whether the provider refuses the node a machine for a cause that the user should mend, as
     `error` says.  The run keeps asking.
     """
+    unwritten_outputs: tuple[str, ...] = ()
+    """The entries of `outputs` that exist, but to which the successful job has written no file."""
 
     @property
     def is_service(self) -> bool:

@@ -80,13 +80,21 @@ def with_verdicts_of(judged: RunStatus, status: RunStatus) -> RunStatus:
     return replace(status, nodes=tuple(map(marked, status.nodes)))
 
 
+def unwritten_note(entries: Iterable[str]) -> str:
+    """Return the note on a success that has written no file to these entries of `outputs`."""
+    names = ", ".join(dict.fromkeys(entries))
+    return names and f"wrote nothing to {names}"
+
+
 def notes_of(job: NodeView) -> list[str]:
-    """Return the notes for the table of `results` that say why this job is out of date."""
+    """Return the notes for the table of `results` that say why this result is in doubt."""
     reasons = job.stale or ()
     changes = "; ".join(reason for reason in reasons if reason != GONE)
     verb = "ran" if job.result or job.state == "stopped" else "runs"
     notes = [f"stale: {changes}"] if changes else [f"{verb} with {p}" for p in _older_parts(job)]
     notes += (remark for remark in job.remarks if remark.startswith(REWRITTEN))
+    if job.unwritten_outputs:
+        notes.append(unwritten_note(job.unwritten_outputs))
     return [GONE, *notes] if GONE in reasons else notes  # Programs know GONE without a prefix.
 
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import NodeView
 from cluster_reconciler.actors.control.api.result_table import EXPERIMENT, SUPERSEDED, ResultTable
-from cluster_reconciler.actors.control.api.stale_jobs import notes_of, with_verdict
+from cluster_reconciler.actors.control.api.stale_jobs import notes_of, unwritten_note, with_verdict
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.intake import take_in
 from cluster_reconciler.actors.control.run_dir.judging import StartJudge
@@ -97,7 +97,11 @@ def _rows(
                         job.duration,
                         job.cost,
                         job.numbers,
-                        notes=(fault, *notes_on(job.outcome, verdict)),
+                        notes=(
+                            fault,
+                            *notes_on(job.outcome, verdict),
+                            unwritten_note(job.unwritten_outputs),
+                        ),
                         is_stale=isinstance(verdict, Stale),
                         leading=(label, date, commit or None),
                         series=series_of(job.extremes) if with_series else {},

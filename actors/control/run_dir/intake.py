@@ -225,6 +225,7 @@ def _job_of(
         cost=view.cost,
         outputs=os.path.basename(outputs),
         missing_outputs=view.missing_outputs,
+        unwritten_outputs=view.unwritten_outputs,
         fetch=view.origin or "",
         checkpoint=checkpoint if is_inside(checkpoint) else "",
         checkpoint_at=view.checkpoint_at,

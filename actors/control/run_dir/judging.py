@@ -70,11 +70,13 @@ class StartJudge:
         loaded = self._shape_of(start)
         sources = _sources(start, loaded)
         shape = loaded.shape if loaded else None
+        lifecycles = {str(g.group_id): g.boot.lifecycle for g in shape.groups} if shape else {}
         wanted = {
             group.name: Wanted(
                 tuple(task_key(group.name, *task) for task in group.tasks.items()),
                 group.after,
                 group.together,
+                lifecycle=lifecycles.get(group.name),
             )
             for group in start.record.groups
         }

@@ -33,6 +33,7 @@ def with_account(view: NodeView, account: JobAccount | None) -> NodeView:
         outputs=view.outputs if is_same_fetch else account.outputs or None,  # It may have moved.
         origin=account.fetch or None,
         missing_outputs=account.missing_outputs,
+        unwritten_outputs=account.unwritten_outputs,
         checkpoint=account.checkpoint or None,
         checkpoint_at=account.checkpoint_at,
         is_torn=account.is_torn,

@@ -22,7 +22,7 @@ from cluster_reconciler.messages import (
     SwarmJoinTemplate,
 )
 from cluster_reconciler.messages.boot import expected_signal, expected_time
-from cluster_reconciler.messages.lifecycle import RestartOn, RestartPolicy
+from cluster_reconciler.messages.lifecycle import WRITTEN, RestartOn, RestartPolicy
 from cluster_reconciler.messages.matrix import Rows
 
 VERIFY_TIME = timedelta(minutes=30)
@@ -414,7 +414,9 @@ class GroupKeys(TypedDict, total=False):
         bool,
         Key(
             "A job that exits with 0 has failed for good if a name in `outputs` is missing, or if "
-            "none of them matches anything.",
+            'none of them matches anything.  With "written", only files that a try has written '
+            "count.",
+            word=WRITTEN,
             to="boot.lifecycle.require_outputs",
             replaces=False,
         ),

@@ -77,6 +77,7 @@ function whyOf(node, now) {
   if (node.tone === "warn") return node.last_failure;
   if (node.tone === "idle") return [`no work for ${span(node.usage?.idle_for ?? 0)}`, silenceOf(node)].filter(Boolean).join(", ");
   if (node.waits_for) return `waits for ${waitOf(node, now)}`;
+  if (node.unwritten_outputs?.length && !node.missing_outputs.length) return `wrote nothing to ${node.unwritten_outputs.join(", ")}`;
   return node.missing_outputs.length ? `missing outputs: ${node.missing_outputs.join(", ")}` : silenceOf(node);
 }
 

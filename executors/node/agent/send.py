@@ -31,6 +31,7 @@ from cluster_reconciler.executors.node.trees.stream import (
     section,
     wanted_in,
 )
+from cluster_reconciler.executors.node.written import Before, Expected
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -100,6 +101,9 @@ def _about(folder: str, work: str, request: dict[str, Any], outputs: Outputs) ->
         "is_cut": True,
         "may_be_whole": True,
     }
+    if "expected" in request:
+        unwritten = Before(folder, work).unwritten(Expected(*request["expected"]), outputs.missing)
+        about["unwritten"] = [n for n, path in enumerate(request["paths"]) if path in unwritten]
     with suppress(OSError):  # A failed check must not prevent the fetch.
         about.update(verdict(folder, work, read_record(folder, START_FILE).get("stop_time", 0)))
     return about

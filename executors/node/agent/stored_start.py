@@ -58,6 +58,7 @@ from cluster_reconciler.executors.node.machine import (
 from cluster_reconciler.executors.node.task_directories import forget_setup
 from cluster_reconciler.executors.node.trees.shared_code import deliver_deferred
 from cluster_reconciler.executors.node.workdirs import use_workdir
+from cluster_reconciler.executors.node.written import note_before
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -86,7 +87,11 @@ def prepare_keeper(directories: NodeDirectories, request: dict[str, Any]) -> Spe
     add_gang_hosts(spec)
     directories.write(name, START_FILE, request["start"])
     logs = [path for paths in spec["sources"].values() for path in paths]
-    note = partial(note_start, folder, request["outputs"], logs=logs)
+
+    def note(*, is_setup: bool = False) -> None:
+        note_before(folder, directories.work(name), request["outputs"], is_setup=is_setup)
+        note_start(folder, request["outputs"], is_setup=is_setup, logs=logs)
+
     note(is_setup=is_setup or "setup" in spec)
     if is_setup:
         forget_setup(folder)

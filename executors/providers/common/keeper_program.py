@@ -69,6 +69,7 @@ _AGENTS = (
     "spoiled",
     "task_directories",
     "workdirs",
+    "written",
     "directories",
     "shared_directories",
     "agent.stored_start",

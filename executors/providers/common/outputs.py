@@ -31,7 +31,7 @@ from msgspec import UNSET, UnsetType
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.files import NAMED_MAX
-from cluster_reconciler.executors.node.globs import parts_of
+from cluster_reconciler.executors.node.globs import covers, parts_of
 from cluster_reconciler.executors.node.trees.listing import (
     SIZE_MAX,
     BadStream,
@@ -48,6 +48,7 @@ from cluster_reconciler.executors.node.trees.stream import (
     check_room,
 )
 from cluster_reconciler.executors.node.trees.tar import TarStream, entry_of
+from cluster_reconciler.executors.node.written import Expected
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common import staging
 from cluster_reconciler.executors.providers.common.base_folder import (
@@ -67,7 +68,7 @@ from cluster_reconciler.executors.providers.common.staging import (
 from cluster_reconciler.executors.redaction.handed_over import is_controller
 from cluster_reconciler.executors.synced import sync_folder
 from cluster_reconciler.messages import AttemptIdentity, FetchAnswer, Fetched, Fetching, NotFetched
-from cluster_reconciler.messages.lifecycle import CHECKPOINTS
+from cluster_reconciler.messages.lifecycle import ALL_MADE, CHECKPOINTS
 
 POLL_S = 1.0
 """How long one poll waits for a fetch to finish, so that a small fetch needs only one call."""
@@ -129,6 +130,7 @@ class Transfer:
         """Whether the fetched checkpoints may be incomplete.  It is reported as `Fetched.is_cut`.
         """
         self.may_be_whole: bool | UnsetType = UNSET
+        self._unwritten: tuple[str, ...] = ()
         self._refused: list[str] = []
         self._large_links: set[str] = set()
         self._stack, self._stamp = ExitStack(), origins.STAMP.get()
@@ -285,6 +287,30 @@ class Transfer:
         """Record with the outputs which of them the job's `workdir` lacked before its start."""
         if self._stamp:
             self._stamp.absent_at_start = globs
+
+    @property
+    def carried_files(self) -> frozenset[str]:
+        """Return the files that the job's tries on earlier machines have written."""
+        demand = self._stamp.demand if self._stamp else None
+        return demand.carried_files if demand else frozenset()
+
+    def expected(self, paths: Sequence[str]) -> Expected:
+        """Return what the job must have written of `paths`, which are being fetched."""
+        if self._stamp is None or (demand := self._stamp.demand) is None:
+            return Expected([path for path in paths if not path.startswith(ALL_MADE)])
+        required = [glob for glob in demand.required if glob in paths]
+        files = demand.carried_files
+        carried = [glob for glob in required if any(covers(glob, path) for path in files)]
+        return Expected(required, carried, demand.is_strict)
+
+    def note_unwritten(
+        self, expected: Expected, missing: Sequence[str], unwritten: Sequence[str]
+    ) -> None:
+        """Report the required entries that exist, but hold no file that a try has written."""
+        self._unwritten = tuple(glob for glob in expected.required if glob in unwritten)
+        if self._stamp and expected.required:
+            void = {*missing, *unwritten}
+            self._stamp.written = tuple(glob for glob in expected.required if glob not in void)
 
     def warn_of_link(self, path: str, size: int) -> None:
         """Warn that the symbolic link `path` adds a large target, of `size` bytes, to the download.
@@ -444,7 +470,13 @@ class Transfer:
             with suppress(OSError):  # The result is safe, which matters more.
                 _clear_incomplete(self._stamp, folder)
         return Fetched(
-            files, size, missing, earlier, is_cut=self.is_cut, may_be_whole=self.may_be_whole
+            files,
+            size,
+            missing,
+            earlier,
+            is_cut=self.is_cut,
+            may_be_whole=self.may_be_whole,
+            unwritten=self._unwritten or UNSET,
         )
 
     def _digest_of(self, tree: str) -> str:

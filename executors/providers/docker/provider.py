@@ -72,6 +72,7 @@ from cluster_reconciler.messages import (
     RunNodeGroupSpec,
     SwactorId,
 )
+from cluster_reconciler.messages.lifecycle import WRITTEN_OPTION
 from cluster_reconciler.messages.provider_lists import Supply
 from cluster_reconciler.messages.shape import first_node
 
@@ -84,7 +85,7 @@ class DockerProvider:
 
     machine_supply = Supply.GPUS
     machine_prices = "free"
-    boot_options = ("ready.http", "stop_signal", "before_stop", "inputs")
+    boot_options = ("ready.http", "stop_signal", "before_stop", "inputs", WRITTEN_OPTION)
     settle_time = timedelta(0)
     """The time until a new container is sure to be listed.  It is zero, because an engine lists it
     at once, and refuses a second one of the same name.

@@ -95,6 +95,7 @@ from cluster_reconciler.messages import (
     SwactorId,
 )
 from cluster_reconciler.messages.addresses import LOOPBACK, is_host
+from cluster_reconciler.messages.lifecycle import WRITTEN_OPTION
 from cluster_reconciler.messages.provider_lists import Supply
 from cluster_reconciler.messages.uncoded import split_cause
 
@@ -114,7 +115,14 @@ class ProcessProvider:
 
     machine_supply = Supply.GPUS
     machine_prices = "free"
-    boot_options = ("ready.http", "stop_signal", "before_stop", "inputs", "requirements")
+    boot_options = (
+        "ready.http",
+        "stop_signal",
+        "before_stop",
+        "inputs",
+        "requirements",
+        WRITTEN_OPTION,
+    )
     links_inputs = True
     settle_time = timedelta(0)
     """The time until a newly created node is sure to appear in `list_leases`.  It is zero, because

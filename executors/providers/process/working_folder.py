@@ -22,6 +22,7 @@ from cluster_reconciler.executors.node.spoiled import RESTORED, FileGuard, prepa
 from cluster_reconciler.executors.node.stable_paths import LINK
 from cluster_reconciler.executors.node.trees.delivery import CODE, INPUTS, deliver, delivered
 from cluster_reconciler.executors.node.trees.listing import Entry, Tree
+from cluster_reconciler.executors.node.written import Before, note_before
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.options import OF_PROCESS, ProviderOptions
 from cluster_reconciler.executors.providers.common.outputs import Transfer, fetched_in
@@ -125,6 +126,7 @@ class WorkingFolder:
             self._bring_inputs(life, own)
         elif not self.workdir and (guard := guard_of(session)):
             code.until_steady(partial(self._restore, session, life, guard))
+        note_before(self._lease, self.path, lifecycle.outputs, is_setup=life.is_setup)
         files.note_start(self._lease, lifecycle.outputs, is_setup=life.is_setup)
 
     def _restore(self, session: BootstrapSessionSpec, life: LifeSpec, guard: FileGuard) -> None:
@@ -154,43 +156,38 @@ class WorkingFolder:
         return transfer.until_steady(lambda as_it_is: self._copy_out(paths, transfer, as_it_is))
 
     def _copy_out(self, paths: Sequence[str], transfer: Transfer, as_it_is: bool) -> Sequence[str]:
-        fetched = re.compile(fetched_in(self.workdir, transfer.folder)) if self.workdir else None
+        fetched = self.workdir and fetched_in(self.workdir, transfer.folder)
+        expected = transfer.expected(paths)
+        before = Before(self._lease, self.path)
+        old: list[str] = []
 
-        def is_fetched(path: str) -> object:
-            return fetched and fetched.search(f"/{path}/")
+        def is_left_out(path: str) -> bool:
+            if not self.workdir:
+                return False
+            if re.search(fetched, f"/{path}/"):
+                return True
+            if path in transfer.carried_files or not before.is_old(path):
+                return False
+            old.append(path)
+            return expected.is_strict
 
-        outputs = files.outputs_to_fetch(self._lease, self.path, paths, is_fetched)
+        outputs = files.outputs_to_fetch(self._lease, self.path, paths, is_left_out)
+        if expected.is_strict:
+            outputs = outputs._replace(entries=files.without_emptied(outputs.entries, old))
+        unwritten = before.unwritten(expected, outputs.missing, fetched)
+        transfer.note_unwritten(expected, outputs.missing, unwritten)
         tree = outputs.tree(as_it_is=as_it_is)
-        at_hand = {entry.key: tree.sources[entry.key].path for entry in self._to_link(outputs)}
+        # A link changes a file's version, so a repeated fetch would take the file for written.
+        linked = set() if unwritten else self._to_link(outputs)
+        at_hand = {entry.key: tree.sources[entry.key].path for entry in linked}
         listed = transfer.listed(tree.entries, outputs.unreadable, outputs.large_links, at_hand)
         with listed as receiver:
             if receiver is not None:
                 receiver.copy(tree, transfer.raise_if_cancelled)
-        if self.workdir and not as_it_is and (old := self._untouched(paths, outputs)):
+        if old and not as_it_is and (globs := _only_old(paths, outputs, {*old})):
             text = "fetched to {}, although the job's last try has not written it: {}"
-            logger.warning(text, transfer.folder, some([*map(quoted, old)], 3))
+            logger.warning(text, transfer.folder, some([*map(quoted, globs)], 3))
         return outputs.missing
-
-    def _untouched(self, paths: Sequence[str], outputs: files.Outputs) -> list[str]:
-        """Return the patterns in `paths` for which the command wrote nothing: they match files, but
-        all of those are older than the command's start.
-
-        The caller warns about these files but still fetches them, because existing configurations
-        may rely on that.  Remote providers skip such files.
-        """
-        with suppress(OSError):
-            begun = os.stat(f"{self._lease}/{files.BEGUN}").st_mtime_ns
-            regular = [entry for entry in outputs.entries if stat.S_ISREG(entry.mode)]
-            old = {entry.path for entry in regular if entry.mtime_ns < begun}
-            matches = (
-                {entry.path for entry in regular if covers(glob, entry.path)} for glob in paths
-            )
-            return [
-                glob
-                for glob, matched in zip(paths, matches, strict=True)
-                if matched and matched <= old
-            ]
-        return []
 
     def _copy_as_it_is(self, folder: str, left_out: Sequence[str]) -> None:
         if folder and not self.workdir:
@@ -271,6 +268,13 @@ class WorkingFolder:
                 if os.path.isfile(path) and os.lstat(path).st_nlink > 1:
                     os.replace(shutil.copy2(path, new), path)
             noted.unlink()
+
+
+def _only_old(paths: Sequence[str], outputs: files.Outputs, old: set[str]) -> list[str]:
+    """Return the patterns in `paths` for which files are fetched, but only `old` ones."""
+    regular = [entry.path for entry in outputs.entries if stat.S_ISREG(entry.mode)]
+    matches = {glob: {path for path in regular if covers(glob, path)} for glob in paths}
+    return [glob for glob, matched in matches.items() if matched and matched <= old]
 
 
 def _is_small(tree: Tree) -> bool:

@@ -78,6 +78,7 @@ from cluster_reconciler.messages import (
     SwactorId,
 )
 from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.lifecycle import WRITTEN_OPTION
 from cluster_reconciler.messages.pools import Place, Turn
 from cluster_reconciler.messages.provider_lists import Supply
 
@@ -152,7 +153,14 @@ class MachinesProvider:
     overlap.
     """
 
-    boot_options = ("ready.http", "stop_signal", "before_stop", "inputs", "requirements")
+    boot_options = (
+        "ready.http",
+        "stop_signal",
+        "before_stop",
+        "inputs",
+        "requirements",
+        WRITTEN_OPTION,
+    )
     _account_keys: Callable[[], Sequence[str]] | None = None
     kind: ProviderKind
     settle_time: timedelta

@@ -53,3 +53,10 @@ def test_a_node_setting_is_refused_unless_the_provider_plugin_declares_support_f
 def test_the_provider_test_suite_skips_http_readiness_for_providers_that_lack_it():
     with pytest.raises(SkipTest, match="boot_options"):
         check("a_node_joins_only_when_its_url_answers", Subject(Plain))
+
+
+def test_a_provider_that_cannot_tell_written_outputs_is_refused_for_them():
+    job = shape(restart="never", outputs=["out"], require_outputs="written")
+
+    with pytest.raises(ShapeError, match='does not implement require_outputs = "written"'):
+        Cluster.start(job, providers=[Plain()])

@@ -71,6 +71,22 @@ def test_a_failure_for_lack_of_outputs_outlasts_the_key():
     assert (states(world), version_of(world.stored())) == ("failed", 8)
 
 
+@pytest.mark.parametrize(
+    ("key", "state", "noted", "version"),
+    [(True, "succeeded", ("a",), 8), ("written", "failed", (), 9)],
+)
+def test_an_unwritten_output_fails_a_job_only_with_written(key, state, noted, version):
+    world = World(job(outputs=("a",)))
+    world.provider.fetch_outputs = lambda *_: Fetched(1, unwritten=("a",))
+    world.change(job(outputs=("a",), require_outputs=key))
+
+    world.exit("g-0")
+    world.take_over(down=600)
+
+    assert (states(world), world.status("g-0").unwritten_outputs) == (state, noted)
+    assert (len(world.commands()), version_of(world.stored())) == (1, version)
+
+
 def test_adding_the_keys_restarts_nothing():
     world = World(job(count=2, outputs=("a",)))
     world.exit("g-0")

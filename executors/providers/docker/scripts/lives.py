@@ -21,6 +21,8 @@ And in `KEPT`:
   for a job without `outputs`, and "sum" while such a job's summary is not yet fetched.
 - `results`: the `Lifecycle.main_outputs` with which the command began.
 - `before`: the working folder's files before the command first ran.
+- `found`: the files that `results` matched then, each as `./PATH`.  `/GLOB` follows those of an
+  entry that was listed completely.
 
 The container is not restarted for a life, because that could change its address.  The files in
 `KEPT` are on its disk, so they can be read after a stop, while secrets stay in memory.
@@ -30,6 +32,7 @@ import math
 from collections.abc import Iterable
 from shlex import quote
 
+from cluster_reconciler.executors.node.globs import parts_of
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.providers.docker.scripts.first_process import COMMON, FOLDER
 from cluster_reconciler.executors.providers.docker.scripts.node import GIVE, KEPT, write_job
@@ -152,6 +155,37 @@ cr_list() {{
 }}
 cr_count=0; cr_list ''"""
 
+# The arguments are a path and the rest of a glob.  Each ends with a slash.
+MATCH = """IFS=
+cr_matched() { printf '%s\\000' "$1"; }
+cr_match() {
+  if [ -z "$2" ]; then
+    [ -f "${1%/}" ] || [ -d "$1" ] && cr_matched "$1"
+  elif [ "${2%%/*}" = '**' ]; then
+    cr_match "$1" "${2#*/}"
+    for cr_file in "$1"*; do
+      [ -d "$cr_file" ] && [ ! -h "$cr_file" ] && cr_match "$cr_file/" "$2"
+    done
+  else
+    for cr_file in "$1${2%%/*}" "$1"${2%%/*}; do
+      case $cr_file in */.|*/..) continue;; esac
+      [ -e "$cr_file" ] && cr_match "$cr_file/" "${2#*/}"
+    done
+  fi
+}"""
+
+_FIND_FILES = f"""{MATCH}
+cr_matched() {{
+  [ $((cr_count += 1)) -le {LISTED_MAX} ] || exit
+  if [ -f "${{1%/}}" ]; then
+    printf '%s\\000' "${{1%/}}"
+  elif [ -d "$1" ]; then
+    for cr_file in "$1"* "$1".[!.]* "$1"..?*; do
+      [ ! -e "$cr_file" ] || cr_matched "$cr_file/"
+    done
+  fi
+}}"""
+
 # A command that was killed leaves its segments, and the next would have no room.  What `setup` has
 # put there stays, since that does not run again.
 _EACH_SEGMENT = f"for cr_x in /dev/shm/* /dev/shm/.[!.]*; do cr_y={FOLDER}/shm-${{cr_x##*/}}"
@@ -169,6 +203,15 @@ def listing(mounts: Iterable[str]) -> str:
     The folders in `mounts` are skipped.
     """
     return _LIST.replace("|$2", "".join(f"|{quote(f'/{mount}/')}" for mount in mounts))
+
+
+def _find_files(globs: Iterable[str]) -> str:
+    """Return shell code that prints the content of `found`."""
+    lines = [_FIND_FILES, "printf '\\000'"]
+    for glob in globs:
+        rest = quote("".join(f"{part}/" for part in parts_of(glob)))
+        lines.append(f"(cr_count=0; cr_match ./ {rest}; printf '/%s\\000' {quote(glob)})")
+    return "\n".join(lines)
 
 
 def start(
@@ -190,10 +233,12 @@ def start(
     if has_own_shm:
         lines += [_CLEAR_SHM, _FORGET_SHM if is_setup else _NOTE_SHM]
     before = f"{KEPT}/before"
+    found = f"{KEPT}/found"
     if is_setup:
-        lines += [f"true >{before}"]
+        lines += [f"true >{before}; true >{found}"]
     else:
         lines += [f"[ -s {before} ] || {{ printf '\\000'; {listing(mounts)}; }} >{before}"]
+        lines += [f"[ -s {found} ] || ({_find_files(life['results'])}\n) >{found}"]
         if has_outputs:
             owed = "yes" if life["results"] else "sum"
         else:

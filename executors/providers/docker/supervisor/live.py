@@ -11,7 +11,7 @@ from cluster_reconciler.executors.node.globs import parts_of
 from cluster_reconciler.executors.node.live import FILES_MAX, globs_of
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.docker.disk import Disk
-from cluster_reconciler.executors.providers.docker.supervisor.outputs import MATCH
+from cluster_reconciler.executors.providers.docker.scripts.lives import MATCH
 
 # The glob can match a file twice in a row.  The count saves processes if it matches too much.
 _DESCRIBE = rf"""cr_count=0 cr_last=

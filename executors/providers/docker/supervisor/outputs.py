@@ -5,7 +5,7 @@ import stat
 import tarfile
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -19,6 +19,7 @@ from cluster_reconciler.executors.node.files import LARGE_BYTES, may_be_mistyped
 from cluster_reconciler.executors.node.globs import covers, parts_of
 from cluster_reconciler.executors.node.trees.listing import Entry
 from cluster_reconciler.executors.node.trees.tar import END, member_of
+from cluster_reconciler.executors.node.written import Expected
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.outputs import Fetches, Transfer
 from cluster_reconciler.executors.providers.docker.containers import runs
@@ -30,6 +31,7 @@ from cluster_reconciler.executors.providers.docker.supervisor.image_files import
     unchanged_from_image,
 )
 from cluster_reconciler.executors.providers.docker.supervisor.upload import uploaded
+from cluster_reconciler.executors.providers.docker.supervisor.written import Before
 from cluster_reconciler.executors.text import quoted, some
 from cluster_reconciler.messages import AttemptIdentity, FetchAnswer, Fetched, NotFetched
 
@@ -40,25 +42,6 @@ Each request is slow, so above this the whole folder is read and filtered.
 """
 LINK_MODE = 1 << 27
 """The bit that marks a symbolic link in the file modes of Go, which the engine reports."""
-
-# The arguments are a path and the rest of a glob.  Each ends with a slash.
-MATCH = """IFS=
-cr_matched() { printf '%s\\000' "$1"; }
-cr_match() {
-  if [ -z "$2" ]; then
-    [ -f "${1%/}" ] || [ -d "$1" ] && cr_matched "$1"
-  elif [ "${2%%/*}" = '**' ]; then
-    cr_match "$1" "${2#*/}"
-    for cr_file in "$1"*; do
-      [ -d "$cr_file" ] && [ ! -h "$cr_file" ] && cr_match "$cr_file/" "$2"
-    done
-  else
-    for cr_file in "$1${2%%/*}" "$1"${2%%/*}; do
-      case $cr_file in */.|*/..) continue;; esac
-      [ -e "$cr_file" ] && cr_match "$cr_file/" "${2#*/}"
-    done
-  fi
-}"""
 
 
 def is_glob(pattern: str) -> bool:
@@ -72,6 +55,8 @@ class OutputFetches:
     def __init__(self) -> None:
         self._fetches = Fetches()
         self._disks: dict[AttemptIdentity, Disk] = {}
+        self._in_vain: set[AttemptIdentity] = set()
+        """The attempts whose fetch has found that the results are not written."""
         self.missing: dict[AttemptIdentity, Sequence[str] | None] = {}
         """The output patterns that matched nothing in each attempt's latest fetch, or None if that
         fetch has not completed.
@@ -92,7 +77,7 @@ class OutputFetches:
         self.missing[identity] = None
         if (disk := self._disks.pop(identity, None) or find()) is None:
             return NotFetched("its container was removed")
-        answer = self._fetches.poll(identity, folder, lambda to: Fetch(disk, to).bring(paths))
+        answer = self._fetches.poll(identity, folder, partial(self._bring, identity, disk, paths))
         if isinstance(answer, Fetched):
             self.missing[identity] = answer.missing
             with suppress(ProviderError):  # Without it, a later process keeps the container.
@@ -101,6 +86,18 @@ class OutputFetches:
         else:
             self._disks[identity] = disk
         return answer
+
+    def _bring(
+        self, identity: AttemptIdentity, disk: Disk, paths: Sequence[str], transfer: Transfer
+    ) -> list[str]:
+        fetch = Fetch(disk, transfer)
+        missing = fetch.bring(paths)
+        expected = transfer.expected(paths)
+        unwritten = fetch.unwritten(expected, missing)
+        transfer.note_unwritten(expected, missing, unwritten)
+        if expected.is_in_vain(missing, unwritten):
+            self._in_vain.add(identity)
+        return missing
 
     def are_owed(self, identity: AttemptIdentity, disk: Disk) -> bool:
         """Return whether removing the container may lose unfetched outputs.  Raises
@@ -115,6 +112,8 @@ class OutputFetches:
 
         Raises ProviderError.
         """
+        if identity in self._in_vain:
+            return True
         missing = self.missing.get(identity)
         if not missing:
             return False
@@ -131,6 +130,7 @@ class OutputFetches:
         """
         self.cancel(identity)
         self.missing.pop(identity, None)
+        self._in_vain.discard(identity)
 
     def close(self) -> None:
         """Cancel all fetches of output files that are in progress."""
@@ -169,6 +169,10 @@ class Fetch:
         self._created = int(datetime.fromisoformat(disk.container["Created"]).timestamp())
         self._older: dict[str, str] = {}
         """The names of the fetched files that are older than the container, by their full paths."""
+        self._matches: dict[str, list[str]] = {}
+        self._links: dict[str, str] = {}
+        self._times: dict[str, float] = {}
+        """The modification time of each fetched file, by its name."""
 
     def bring(self, patterns: Sequence[str]) -> list[str]:
         """Copy the files that match `patterns` out of the container, and return the patterns that
@@ -177,6 +181,7 @@ class Fetch:
         if "inputs" in uploaded(self._disk) and record.read(self._disk) is None:
             return list(patterns)  # No command has begun; see `files.outputs_to_fetch`.
         matches = {pattern: self._match(pattern) for pattern in patterns}
+        self._matches = matches
         self._tops = {path for paths in matches.values() for path in paths}
         by_folder = defaultdict(list)
         for top in sorted(self._tops):
@@ -192,6 +197,38 @@ class Fetch:
             with suppress(ProviderError):  # The fetch matters more.
                 self._warn_of_image_files()
         return [pattern for pattern, paths in matches.items() if not paths]
+
+    def unwritten(self, expected: Expected, missing: Sequence[str]) -> list[str]:
+        """Return the required entries that `bring` has found, but that hold no file of any try."""
+        before = Before(self._disk)
+
+        def is_written(glob: str) -> bool:
+            for files in self._files_of(glob):
+                if files and (glob in expected.carried or before.has_written(files)):
+                    return True
+            return False
+
+        return [glob for glob in expected.required if glob not in missing and not is_written(glob)]
+
+    def _files_of(self, glob: str) -> Iterator[dict[str, float]]:
+        """Yield the fetched files of an entry, and then those of other entries that it links to."""
+        yield {name: time for name, time in self._times.items() if covers(glob, name)}
+        inner = (name for name in self._links if covers(glob, name))
+        for path in (*self._matches[glob], *inner):
+            target = self._followed(path)
+            if target != path:
+                inside = (name for name in self._times if f"{name}/".startswith(f"{target}/"))
+                yield {name: self._times[name] for name in inside}
+
+    def _followed(self, path: str) -> str:
+        """Return the name under which a path was fetched, which may lead through fetched links."""
+        for _ in self._links:  # This bound ends a circle.
+            link = next((name for name in self._links if f"{path}/".startswith(f"{name}/")), None)
+            if link is None:
+                break
+            target = posixpath.join(posixpath.dirname(link), self._links[link])
+            path = posixpath.normpath(target + path.removeprefix(link))
+        return path
 
     def _warn_of_image_files(self) -> None:
         sent = {path for upload in uploaded(self._disk).values() for path in upload["paths"]}
@@ -209,7 +246,7 @@ class Fetch:
         if not is_glob(pattern):
             path = "/".join(parts)
             return [path] if self._real(self._full(path)) else []
-        printed = self._disk.run(f"{MATCH}\ncr_match ./ {quote('/'.join(parts) + '/')}")
+        printed = self._disk.run(f"{lives.MATCH}\ncr_match ./ {quote('/'.join(parts) + '/')}")
         if printed is None:
             raise ProviderError(f"its container stopped while it looked for {pattern}")
         return ["/".join(parts_of(path)) for path in fsdecode(printed).split("\0")[:-1]]
@@ -239,6 +276,7 @@ class Fetch:
             and not part.is_filtered
             and (link := self._link_within(part.name, real))
         ):
+            self._links[part.name] = link
             entry = Entry(part.name, stat.S_IFLNK | 0o777, 0, time.time_ns(), 0, link)
             self._transfer.receive([*member_of(entry), END])
             return
@@ -271,6 +309,10 @@ class Fetch:
         elif member.islnk() and not self._destination(part, real, tarfile.TarInfo(member.linkname)):
             self._waiting.append(_Part(name, source, part.above))
             return None
+        if member.issym():
+            self._links[name] = member.linkname
+        elif member.isreg() or member.islnk():
+            self._times.setdefault(name, member.mtime)  # A hard link asks again, without a time.
         if member.isreg() and member.mtime < self._created:
             self._older[source.rstrip("/")] = name
         if real != self._full(part.name) and member.isreg():

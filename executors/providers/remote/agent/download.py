@@ -57,6 +57,10 @@ _AFTER_A_TYPO = (
     "{}: a name in `outputs` matches nothing, so the other files that its command made are in "
     "{}{}; correct the name, or write an optional output as a glob beside one that matches"
 )
+_UNWRITTEN = (
+    "{}: it wrote nothing to a name in `outputs`, so the other files that its command made are in "
+    "{}{}; correct the command or the name"
+)
 _UNCHANGED = (
     "not fetched to {}, because they were in its workdir before the job, which has not written "
     "them: {}"
@@ -74,6 +78,8 @@ class About(Struct, frozen=True):
 
     missing: frozenset[int] = frozenset()
     """The indexes of the requested paths that match nothing."""
+    unwritten: frozenset[int] = frozenset()
+    """The indexes of those that match, but hold no file that a try has written."""
     unreadable: dict[str, str] = {}
     large_links: dict[str, int] = {}
     unchanged: tuple[str, ...] = ()
@@ -166,6 +172,8 @@ class Download:
 
     def _try(self, transfer: Transfer, as_it_is: bool) -> Sequence[str]:
         request: Message = {"name": self._directory, "paths": self._paths, "as_it_is": as_it_is}
+        expected = transfer.expected(self._paths)
+        request["expected"] = [*expected]
         if (about := self._over_the_link(transfer, request)) is None:
             request |= {"t": "send", "compares": transfer.base is not None}
             with open_bulk(self._link, request, transfer.cancelled) as bulk:
@@ -177,7 +185,10 @@ class Download:
             # A sweep's tasks normally see each other's files, which needs no warning.
             log = logger.warning if about.missing else logger.info
             log(_UNCHANGED, transfer.folder, names + " and more" * (len(about.unchanged) > 3))
-        return [path for index, path in enumerate(self._paths) if index in about.missing]
+        missing = [path for index, path in enumerate(self._paths) if index in about.missing]
+        unwritten = [path for index, path in enumerate(self._paths) if index in about.unwritten]
+        transfer.note_unwritten(expected, missing, unwritten)
+        return missing
 
     def _over_the_link(self, transfer: Transfer, request: Message) -> About | None:
         """Try to download the outputs over the connection that is already open.  This avoids a new
@@ -310,7 +321,12 @@ class Rescue(Struct):
     def _log_result(self, identity: AttemptIdentity) -> None:
         if self.saved:
             rest = f", except {self.left_out} beyond {RESCUE_BYTES_MAX / 1e9:g} GB"
-            text = _AFTER_A_TYPO if self.fetched.missing else _WITHOUT_OUTPUTS
+            if self.fetched.unwritten:
+                text = _UNWRITTEN
+            elif self.fetched.missing:
+                text = _AFTER_A_TYPO
+            else:
+                text = _WITHOUT_OUTPUTS
             logger.warning(text, identity.node, self.folder, rest if self.left_out else "")
         lost = len(self.paths) - len(self.saved)
         if self.why_cut and lost:
@@ -320,14 +336,14 @@ class Rescue(Struct):
 
 def rescue_after(fetched: Fetched, folder: str, links: Links, node: RemoteNode) -> Rescue | None:
     """Prepare to download a job's undeclared output files if one of its `outputs` patterns matched
-    nothing.
+    nothing that it has written.
 
     The pattern may have a typo, which would lose the job's results.  Return None if the machine
     suggests nothing to download.
     """
     above, name = os.path.split(os.path.abspath(folder))
     target = os.path.join(above, RESCUED, name)
-    return _rescue(fetched, target, links, node) if fetched.missing else None
+    return _rescue(fetched, target, links, node) if fetched.missing or fetched.unwritten else None
 
 
 def rescue_undeclared(links: Links, node: RemoteNode) -> Rescue | None:

@@ -524,14 +524,14 @@ def test_a_warning_suggests_restarting_on_the_same_machine_when_a_crash_causes_a
 
 
 @pytest.mark.process
-@pytest.mark.parametrize(("missing", "summary"), [("modle", ""), ("*.pt", "log")])
+@pytest.mark.parametrize(("missing", "summary"), [("modle", ""), ("*.pt", "log"), ("empty", "log")])
 def test_a_jobs_other_small_files_are_fetched_when_a_declared_output_is_missing(
     tmp_path, monkeypatch, missing, summary
 ):
     monkeypatch.setattr(download, "RESCUE_BYTES_MAX", 100)
     out = tmp_path / "outputs"
     job = Lifecycle(restart="never", outputs=("log", missing), summary=summary, outputs_to=str(out))
-    command = "echo weights > 'model[1]'; echo done > log; truncate -s 101 data"
+    command = "echo weights > 'model[1]'; echo done > log; truncate -s 101 data; mkdir empty"
 
     with running(Cloud(), workers(1, command, lifecycle=job)) as cluster:
         cluster.wait_finished(DEADLINE_S)

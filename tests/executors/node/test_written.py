@@ -1,0 +1,99 @@
+"""A node tells the files that its command has written from those that were there before."""
+
+import os
+
+import pytest
+
+from cluster_reconciler.executors.node import written
+from cluster_reconciler.executors.node.files import BEGUN, note_start
+from cluster_reconciler.executors.node.written import Before, Expected, note_before
+
+
+class Node:
+    def __init__(self, folder):
+        self.folder = folder
+        self.work = folder / "work"
+        self.out = self.work / "out"
+        self.out.mkdir(parents=True)
+        (self.out / "old").write_text("old")
+
+    def start(self, *outputs, is_setup=False):
+        note_before(str(self.folder), str(self.work), outputs, is_setup=is_setup)
+        note_start(str(self.folder), outputs, is_setup=is_setup)
+
+    def unwritten(self, *outputs, carried=()):
+        return Before(str(self.folder), str(self.work)).unwritten(Expected(outputs, carried), ())
+
+
+@pytest.fixture
+def node(tmp_path):
+    return Node(tmp_path)
+
+
+@pytest.mark.parametrize("entry", ["out", "./out/", "out/old", "**/o*", "."])
+def test_an_entry_is_unwritten_until_a_try_changes_a_file_in_it(node, entry):
+    os.utime(node.out / "old", (4e9, 4e9))
+    node.start(entry)
+    assert node.unwritten(entry) == [entry]
+
+    (node.out / "old").write_text("new")
+    node.start(entry)
+
+    assert node.unwritten(entry) == []
+
+
+def test_folders_and_links_to_no_file_are_no_result(node):
+    node.start("out")
+
+    (node.out / "empty").mkdir()
+    (node.out / "broken").symlink_to("nowhere")
+    (node.out / "circle").symlink_to("..")
+    (node.work / "stray").touch()
+
+    assert node.unwritten("out") == ["out"]
+
+
+def test_what_a_second_setup_writes_does_not_count(node):
+    node.start("out")
+    node.start("out", is_setup=True)
+    (node.out / "base").touch()
+
+    node.start("out")
+
+    assert node.unwritten("out") == ["out"]
+
+
+def test_the_work_of_an_earlier_machine_counts_while_it_is_there(node):
+    node.start("out")
+    assert node.unwritten("out", carried=["out"]) == []
+
+    (node.out / "old").unlink()
+
+    assert node.unwritten("out", carried=["out"]) == ["out"]
+
+
+@pytest.mark.parametrize("noted", [(), ("other",), ("out",)], ids=["upgrade", "added", "large"])
+@pytest.mark.parametrize(("begun", "unwritten"), [(1, []), (4e9, ["out"])])
+def test_times_decide_about_files_that_were_not_noted(node, monkeypatch, noted, begun, unwritten):
+    monkeypatch.setattr(written, "NOTED_MAX", 1)
+    (node.out / "second").touch()
+    node.start(*noted)
+
+    os.utime(node.folder / BEGUN, (begun, begun))
+
+    assert node.unwritten("out") == unwritten
+
+
+@pytest.mark.parametrize(
+    ("is_strict", "missing", "unwritten", "is_kept"),
+    [
+        (False, [], ["a"], False),
+        (False, ["b*"], ["a"], True),
+        (True, [], ["a"], True),
+        (True, [], ["b*"], False),
+    ],
+)
+def test_other_files_are_kept_if_the_job_fails_or_has_written_no_output(
+    is_strict, missing, unwritten, is_kept
+):
+    assert Expected(["a", "b*"], (), is_strict).is_in_vain(missing, unwritten) is is_kept
