@@ -121,7 +121,8 @@ def _counts(offer: OfferedJob, entry: StoredAttempt | None, facts: EarlierWork) 
     if facts.store is StoreTrust.NEW:
         return True
     if job.outcome != "succeeded":
-        return False  # Its machine may still have newer work than its record.
+        # An entry may lead to newer work than the record has.
+        return entry is None and facts.store is StoreTrust.DOUBTED
     if entry is None:
         return facts.store is StoreTrust.DOUBTED or offer.source is not None
     life = entry.life or Life()
@@ -143,6 +144,8 @@ class _Ended(Struct, frozen=True):
     attempt: NodeAttemptId
     life: Life
     cost: float | None
+    may_run: bool
+    """Whether only its provider can tell if the job has really ended."""
 
     @property
     def settings(self) -> tuple[str, str]:
@@ -175,7 +178,8 @@ def _ended_jobs(
             life = replace(life, number=job.life)
         if life.result or life.saved_to or life.fetched_to or life.duration:
             cost = job.cost if job.is_settled else None
-            ended[node] = _Ended(spec, NodeAttemptId(job.attempt), life, cost)
+            may_run = facts.store is StoreTrust.DOUBTED and not life.result
+            ended[node] = _Ended(spec, NodeAttemptId(job.attempt), life, cost, may_run)
     return ended
 
 
@@ -243,7 +247,7 @@ def _with_jobs(stored: Stored, jobs: Mapping[LogicalNodeId, _Ended]) -> Stored:
 
     resting = [entry for entry in stored.resting if entry.node not in jobs]
     for node, job in without_machine.items():
-        entry = StoredAttempt(node, job.attempt, keys[job.settings], ending=True)
+        entry = StoredAttempt(node, job.attempt, keys[job.settings], ending=not job.may_run)
         resting.append(replace(entry, life=job.life, cost=job.cost, values=job.spec.values))
 
     # These jobs now have their group's latest spec, so a pin would make them look outdated.

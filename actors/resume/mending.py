@@ -4,6 +4,7 @@ Call these functions with the run's folder locked, before anything is decided fr
 """
 
 import os
+from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
@@ -16,12 +17,18 @@ from cluster_reconciler.actors.control.run_dir.folder import RunFolder, RunOwner
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.logs.journal import EventReader
 from cluster_reconciler.actors.records.format import StartRecord
-from cluster_reconciler.actors.records.reader import read
+from cluster_reconciler.actors.records.reader import Records, read
 from cluster_reconciler.actors.records.start_files import with_recorded_spend
 from cluster_reconciler.actors.records.writer import note_start, noted_start, start_id
-from cluster_reconciler.actors.resume.gathering import command_digests
+from cluster_reconciler.actors.resume.gathering import command_digests, unfinished_offers
 from cluster_reconciler.actors.resume.history import with_lost_rows
-from cluster_reconciler.actors.resume.keeping import EarlierWork, StoreTrust, keep, with_cancelled
+from cluster_reconciler.actors.resume.keeping import (
+    EarlierWork,
+    OfferedJob,
+    StoreTrust,
+    keep,
+    with_cancelled,
+)
 from cluster_reconciler.actors.resume.kept_files import KeptFiles, bring_along
 from cluster_reconciler.actors.resume.lost_successes import known_successes
 from cluster_reconciler.actors.resume.progress import (
@@ -36,6 +43,7 @@ from cluster_reconciler.actors.store.moved import moved
 from cluster_reconciler.actors.system.text import counted
 from cluster_reconciler.messages import ClusterShape, NodeGroupId
 from cluster_reconciler.messages.lives import Move
+from cluster_reconciler.messages.records import JobRecord
 
 
 def move_of(folder: RunFolder, record: RunRecord | RunOwner, loaded: LoadedShape) -> Move | None:
@@ -97,7 +105,7 @@ def set_aside_ended_store(folder: RunFolder, loaded: LoadedShape, inform: Inform
 
 
 def mend_store(folder: RunFolder, last: LoadedShape, inform: Inform) -> None:
-    """Repair a damaged or outdated state file, so that successful jobs do not run again.
+    """Repair a damaged or outdated state file, so that jobs keep their results and saved work.
 
     The results come from the job records or the event log.  `last` is the shape file that the run
     last used, which is needed if the whole state is lost.
@@ -122,20 +130,22 @@ def mend_store(folder: RunFolder, last: LoadedShape, inform: Inform) -> None:
         base = replace(base, shape=_with_known_rows(base.shape, folder, start, history))
 
     offers, proven = known_successes(folder, history, base)
+    recorded = [job for past in history.starts for job in past.latest().values()]
+    if loss:
+        offers = (*_lost_work(recorded, history.found, base, inform), *offers)
     facts = EarlierWork(base, StoreTrust.DOUBTED, base.shape, offers, command_digests(base.shape))
     keeping = keep(facts, datetime.now(UTC))
-    lost = [offer.job for offer in keeping.kept.values()]
+    lost = [offer.job for offer in keeping.kept.values() if offer.job.outcome == "succeeded"]
     if not loss and any(job.attempt <= proven.get(job.node, 0) for job in lost):
         loss = f"{store.path} is older than the run's events"
     if not loss:
         return
 
-    recorded = (job for past in history.starts for job in past.latest().values())
     cancelled = [job.node for job in recorded if job.outcome == "cancelled"]
     mended = with_recorded_spend(keeping.stored, start) if start else keeping.stored
     # A file that is partly intact may be written again before the cluster has seen its damage.
     lacks_spend = stored is not None and mended != keeping.stored
-    if lost or cancelled or lacks_spend or any(base.shape.added_rows().values()):
+    if keeping.kept or cancelled or lacks_spend or any(base.shape.added_rows().values()):
         with suppress(OSError):  # The cluster reports both the loss and the disk error.
             if is_refused:
                 with suppress(FileNotFoundError):
@@ -149,6 +159,16 @@ def mend_store(folder: RunFolder, last: LoadedShape, inform: Inform) -> None:
         events = EventReader(folder.path).read()
         if any(event.attempt for event in events):
             inform(warning_of(loss))  # The cluster cannot tell this from a first start.
+
+
+def _lost_work(
+    jobs: list[JobRecord], found: Records, stored: Stored, inform: Inform
+) -> Iterator[OfferedJob]:
+    """Offer the checkpoints and partial outputs of the unfinished jobs that `stored` lacks."""
+    known = {entry.node for entry in (*stored.attempts, *stored.resting)}
+    for job in jobs:
+        if job.outcome != "succeeded" and job.node not in known:
+            yield from unfinished_offers(job, None, found.home_of(job), found, inform)
 
 
 def _with_known_rows(

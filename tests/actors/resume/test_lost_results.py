@@ -1,7 +1,10 @@
 """A sweep whose reconciler was killed, and whose files are behind, damaged or missing."""
 
 import json
+import os
 import shutil
+import signal
+from contextlib import suppress
 
 import pytest
 from msgspec.structs import replace
@@ -124,3 +127,36 @@ def test_a_succeeded_job_does_not_rerun_when_an_outdated_state_file_shows_it_run
 
     assert "1 of 1 job succeeded" in user("wait")
     assert (here / "ran").read_text() == "x\n"
+
+
+@pytest.mark.parametrize("machine", ["is gone", "still runs"])
+def test_an_unfinished_job_keeps_its_fetched_checkpoint_when_the_state_file_is_lost(user, machine):
+    here = user.folder
+    (here / "cluster.toml").write_text(f"""retry.initial_delay = "10ms"
+[groups.t]
+restart = "on-failure"
+restart_on = "new-machine"
+checkpoints = ["save"]
+require_outputs = "written"
+command = '''test -e save || {{ echo afresh | tee save >> {here}/ran; exit 1; }}
+echo resumed >> {here}/ran; until [ -e {here}/go ]; do sleep 0.1; done'''
+""")
+    (ran := here / "ran").touch()
+    user("up -d")
+    folder = find_run(None)
+    until(lambda: "resumed" in ran.read_text())
+    user.kill()
+    if machine == "is gone":
+        (here / "go").touch()
+        for pid in user.processes():
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        until(lambda: not user.processes())
+        shutil.rmtree(next(here.glob("state*/*/run-*/")))
+    folder.store.write_text("torn")
+
+    user("up -d")
+    (here / "go").touch()
+
+    assert "1 of 1 job succeeded" in user("wait")
+    assert ran.read_text().split() == ["afresh"] + ["resumed"] * (2 if machine == "is gone" else 1)
