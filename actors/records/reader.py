@@ -8,7 +8,7 @@ import os
 import re
 import stat
 from codecs import BOM_UTF8
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import cache, cached_property
@@ -488,38 +488,3 @@ def _guessed_start(name: str, jobs: list[JobRecord]) -> StartRecord:
         is_continuation=any(job.start != start for job in jobs),
         groups=tuple(GroupRecord(name=group, tasks=nodes) for group, nodes in tasks.items()),
     )
-
-
-def spent_in(starts: Sequence[RecordedStart]) -> float:
-    """Return the US dollars that a run has spent so far.
-
-    `starts` has the records of each `up` command, oldest first.  The total of an `up` that
-    was killed may lag or be missing, so it counts for at least the costs of its jobs.
-    """
-    total = 0.0
-    for start in starts:
-        record = start.record
-        if record.ended_at:
-            total = record.spent or 0.0
-            continue
-        carried = total if record.is_continuation else 0.0
-        of_jobs = sum(job.cost or 0 for job in start.jobs.values() if job.start == record.id)
-        total = max(carried + of_jobs, record.spent or 0.0)
-    return total
-
-
-def spent_by_provider_in(starts: Sequence[RecordedStart]) -> dict[str, float]:
-    """Return each provider's part of `spent_in`, as far as the starts have saved it."""
-    for start in reversed(starts):
-        record = start.record
-        if record.spent_by_provider or record.ended_at or not record.is_continuation:
-            return record.spent_by_provider
-    return {}
-
-
-def total_used_up_in(starts: Sequence[RecordedStart]) -> float:
-    """Return the `budget.total` that has stopped the last start or its rentals, or else 0."""
-    last = starts[-1].record
-    if last.is_spent or last.rentals_ended:
-        return last.budget_total or 0.0
-    return 0.0

@@ -10,29 +10,16 @@ import shutil
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
-
-from msgspec.structs import replace
 
 from cluster_reconciler.actors.records.format import StartRecord
 from cluster_reconciler.actors.records.homes import absolute, homes_for, state_home
 from cluster_reconciler.actors.records.logs import copy_to_project, keep_log
-from cluster_reconciler.actors.records.reader import (
-    RecordedStart,
-    read,
-    read_file,
-    spent_by_provider_in,
-    spent_in,
-)
+from cluster_reconciler.actors.records.reader import read, read_file
 from cluster_reconciler.actors.records.writer import KEPT, RecordFile, note_start, noted_start
 from cluster_reconciler.executors.origins import RESULTS, names_in
-from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.synced import write_whole
 from cluster_reconciler.messages.lives import Software
 from cluster_reconciler.messages.records import JobRecord
-
-if TYPE_CHECKING:
-    from cluster_reconciler.actors.store.file import Stored
 
 
 class StartFiles:
@@ -209,41 +196,6 @@ class StartFiles:
             with suppress(OSError):  # `write` tries again before it deletes the originals.
                 copy_listings_and_patches(self._waiting, home)
         return self._files[home]
-
-
-def with_recorded_spend(stored: "Stored", start: StartRecord) -> "Stored":
-    """Return what is left of a damaged state file, with at least the spend that the records show.
-
-    `start` is the run's `noted_start`.
-    """
-    starts = _starts_up_to(start)
-    # Records have the cost of a task that ran on a machine whose bill the state still has open.
-    still_open = sum(attempt.bill.before for attempt in stored.attempts if attempt.bill)
-    spent = round(spent_in(starts) - still_open, 6)
-    if spent > stored.spent:
-        stored = replace(stored, spent=spent, spent_by_provider=spent_by_provider_in(starts))
-    total = start.budget_total or 0.0
-    if start.is_spent:
-        stored = replace(stored, used_up=total)
-    if start.rentals_ended:
-        stored = replace(stored, rented_up_to=total)
-    return stored
-
-
-def _starts_up_to(start: StartRecord) -> list[RecordedStart]:
-    """Read the starts of a run, oldest first.  `start` is the last, even if its file is gone."""
-    homes: list[str] = []
-    with suppress(ProviderError):
-        homes += homes_for(start.outputs_to, start.project).values()
-    earlier = []
-    jobs = {}
-    for past in read(homes).starts:
-        if past.record.id == start.id:
-            jobs = past.jobs
-            break
-        if (past.record.run, past.record.file) == (start.run, start.file):
-            earlier.append(past)
-    return [*earlier, RecordedStart(start, start.project, jobs)]
 
 
 def _would_disturb_jobs(home: str, start: StartRecord) -> bool:

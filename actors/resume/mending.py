@@ -18,7 +18,7 @@ from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.logs.journal import EventReader
 from cluster_reconciler.actors.records.format import StartRecord
 from cluster_reconciler.actors.records.reader import Records, read
-from cluster_reconciler.actors.records.start_files import with_recorded_spend
+from cluster_reconciler.actors.records.spend import with_recorded_spend
 from cluster_reconciler.actors.records.writer import note_start, noted_start, start_id
 from cluster_reconciler.actors.resume.gathering import command_digests, unfinished_offers
 from cluster_reconciler.actors.resume.history import with_lost_rows

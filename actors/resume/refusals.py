@@ -4,7 +4,7 @@ from cluster_reconciler.actors.control.api.reports import SpendView
 from cluster_reconciler.actors.control.api.wording import Wording
 from cluster_reconciler.actors.control.errors import BudgetUsedUp, RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import is_command
-from cluster_reconciler.actors.records.reader import spent_in, total_used_up_in
+from cluster_reconciler.actors.records.spend import spent_in, total_used_up_in
 from cluster_reconciler.actors.resume import advice
 from cluster_reconciler.actors.resume.history import tasks_of
 from cluster_reconciler.actors.resume.progress import (

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.records.start_files import with_recorded_spend
+from cluster_reconciler.actors.records.spend import with_recorded_spend
 from cluster_reconciler.actors.records.writer import noted_start
 from cluster_reconciler.actors.runtime.errors import (
     LeftLease,

@@ -6,7 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.records.format import GroupRecord, StartRecord
-from cluster_reconciler.actors.records.reader import RecordedStart, spent_in
+from cluster_reconciler.actors.records.reader import RecordedStart
+from cluster_reconciler.actors.records.spend import spent_in
 from cluster_reconciler.actors.resume.history import (
     numbered,
     standing_in,

@@ -12,7 +12,8 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.logs.journal import EventReader
-from cluster_reconciler.actors.records.reader import read, spent_in
+from cluster_reconciler.actors.records.reader import read
+from cluster_reconciler.actors.records.spend import spent_in
 from cluster_reconciler.actors.records.writer import note_start, noted_start
 from cluster_reconciler.actors.store.file import RunStore
 from tests.kits.waiting import until

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler import Budget, BudgetSpent, Cluster, ClusterShape, Group, StartFailed
 from cluster_reconciler.actors.records.format import GroupRecord, StartRecord
-from cluster_reconciler.actors.records.start_files import with_recorded_spend
+from cluster_reconciler.actors.records.spend import with_recorded_spend
 from cluster_reconciler.actors.records.writer import RecordFile, note_start, noted_start
 from cluster_reconciler.actors.store.file import Stored
 from cluster_reconciler.messages.records import JobRecord

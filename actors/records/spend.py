@@ -1,0 +1,85 @@
+"""Works out from a run's records what it has spent."""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.records.format import StartRecord
+from cluster_reconciler.actors.records.homes import homes_for
+from cluster_reconciler.actors.records.reader import RecordedStart, read
+from cluster_reconciler.executors.provider import ProviderError
+
+if TYPE_CHECKING:
+    from cluster_reconciler.actors.store.file import Stored
+
+
+def spent_in(starts: Sequence[RecordedStart]) -> float:
+    """Return the US dollars that a run has spent so far.
+
+    `starts` has the records of each `up` command, oldest first.  The total of an `up` that
+    was killed may lag or be missing, so it counts for at least the costs of its jobs.
+    """
+    total = 0.0
+    for start in starts:
+        record = start.record
+        if record.ended_at:
+            total = record.spent or 0.0
+            continue
+        carried = total if record.is_continuation else 0.0
+        of_jobs = sum(job.cost or 0 for job in start.jobs.values() if job.start == record.id)
+        total = max(carried + of_jobs, record.spent or 0.0)
+    return total
+
+
+def spent_by_provider_in(starts: Sequence[RecordedStart]) -> dict[str, float]:
+    """Return each provider's part of `spent_in`, as far as the starts have saved it."""
+    for start in reversed(starts):
+        record = start.record
+        if record.spent_by_provider or record.ended_at or not record.is_continuation:
+            return record.spent_by_provider
+    return {}
+
+
+def total_used_up_in(starts: Sequence[RecordedStart]) -> float:
+    """Return the `budget.total` that has stopped the last start or its rentals, or else 0."""
+    last = starts[-1].record
+    if last.is_spent or last.rentals_ended:
+        return last.budget_total or 0.0
+    return 0.0
+
+
+def with_recorded_spend(stored: "Stored", start: StartRecord) -> "Stored":
+    """Return what is left of a damaged state file, with at least the spend that the records show.
+
+    `start` is the run's `noted_start`.
+    """
+    starts = _starts_up_to(start)
+    # Records have the cost of a task that ran on a machine whose bill the state still has open.
+    still_open = sum(attempt.bill.before for attempt in stored.attempts if attempt.bill)
+    spent = round(spent_in(starts) - still_open, 6)
+    if spent > stored.spent:
+        stored = replace(stored, spent=spent, spent_by_provider=spent_by_provider_in(starts))
+    total = start.budget_total or 0.0
+    if start.is_spent:
+        stored = replace(stored, used_up=total)
+    if start.rentals_ended:
+        stored = replace(stored, rented_up_to=total)
+    return stored
+
+
+def _starts_up_to(start: StartRecord) -> list[RecordedStart]:
+    """Read the starts of a run, oldest first.  `start` is the last, even if its file is gone."""
+    homes: list[str] = []
+    with suppress(ProviderError):
+        homes += homes_for(start.outputs_to, start.project).values()
+    earlier = []
+    jobs = {}
+    for past in read(homes).starts:
+        if past.record.id == start.id:
+            jobs = past.jobs
+            break
+        if (past.record.run, past.record.file) == (start.run, start.file):
+            earlier.append(past)
+    return [*earlier, RecordedStart(start, start.project, jobs)]
