@@ -105,6 +105,18 @@ class Before:
                 return version[-1] < os.stat(os.path.join(self._folder, BEGUN)).st_mtime_ns
         return False
 
+    def _is_changed(self, path: str) -> bool:
+        """Return whether a try has certainly written the file.
+
+        A new ctime alone may come from `cp -p`, but also from `chmod` or a hard link.  Such a file
+        is not old, so it is fetched, but it proves no work.
+        """
+        if path in self._versions:
+            with suppress(FileNotFoundError):
+                version = version_of(os.path.join(self._work, path))
+                return bool(version[:-1] != self._versions[path][:-1])
+        return not self.is_old(path)
+
     def unwritten(self, expected: Expected, missing: Sequence[str], fetched: str = "") -> list[str]:
         """Return the required entries that are not `missing`, but hold no file of any try.
 
@@ -118,7 +130,7 @@ class Before:
 
         def is_written(glob: str) -> bool:
             paths = _files_matching(self._work, glob, is_fetched)
-            return any(glob in expected.carried or not self.is_old(path) for path in paths)
+            return any(glob in expected.carried or self._is_changed(path) for path in paths)
 
         present = (glob for glob in expected.required if glob not in missing)
         unwritten = [glob for glob in present if not is_written(glob)]

@@ -128,3 +128,12 @@ def test_a_stricter_key_makes_exactly_the_successes_stale_that_it_would_fail(use
     write(user, group("t", command, matrix + WRITTEN))
     assert "1 of 3 jobs succeeded, 2 failed" in user("up --stale", code=5)
     assert (user.folder / "ran").read_text().split().count("touch") == 1
+
+
+def test_an_empty_output_does_not_make_a_large_one_take_twice_the_room(user):
+    command = "mkdir out; head -c 2000000 /dev/urandom >model; stat -c %i model >inode"
+    write(user, group("t", command).replace("['out']", "['out', 'model', 'inode']"))
+
+    user("up")
+
+    assert Path("outputs/t-0/model").stat().st_ino == int(Path("outputs/t-0/inode").read_text())

@@ -177,8 +177,10 @@ class WorkingFolder:
         unwritten = before.unwritten(expected, outputs.missing, fetched)
         transfer.note_unwritten(expected, outputs.missing, unwritten)
         tree = outputs.tree(as_it_is=as_it_is)
-        # A link changes a file's version, so a repeated fetch would take the file for written.
-        linked = set() if unwritten else self._to_link(outputs)
+        # A link changes a file's ctime, so a repeated fetch might take the file for written.
+        linked = self._to_link(outputs)
+        for glob in unwritten:
+            linked = {entry for entry in linked if not covers(glob, entry.path)}
         at_hand = {entry.key: tree.sources[entry.key].path for entry in linked}
         listed = transfer.listed(tree.entries, outputs.unreadable, outputs.large_links, at_hand)
         with listed as receiver:

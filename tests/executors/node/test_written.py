@@ -53,6 +53,18 @@ def test_folders_and_links_to_no_file_are_no_result(node):
     assert node.unwritten("out") == ["out"]
 
 
+def test_a_new_mode_or_a_hard_link_does_not_make_an_old_file_a_result(node):
+    node.start("out")
+    old = node.out / "old"
+    noted = old.stat().st_ctime_ns
+
+    os.link(old, node.work / "backup")
+    while old.stat().st_ctime_ns == noted:
+        old.chmod(0o664)
+
+    assert node.unwritten("out") == ["out"]
+
+
 def test_what_a_second_setup_writes_does_not_count(node):
     node.start("out")
     node.start("out", is_setup=True)
