@@ -9,11 +9,14 @@ from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.named_inputs import content_of
 from cluster_reconciler.executors.node.globs import covers
 from cluster_reconciler.messages import Lifecycle
+from cluster_reconciler.messages.addresses import natural_order
 
 
-def demand_of(job: Lifecycle, life: Life) -> origins.Demand:
+def demand_of(node: str, job: Lifecycle, life: Life) -> origins.Demand:
     """Return what the fetch after this life must look for."""
-    if not job.is_job:
+    # In a gang, it is normal that only the first member writes.
+    is_follower = job.together and natural_order(node)[1] > 0
+    if is_follower or not job.is_job:
         return origins.Demand(())
     return origins.Demand(job.required_outputs, _carried_files(job, life), job.requires_written)
 

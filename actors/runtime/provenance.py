@@ -117,7 +117,8 @@ class Provenance:
             needs_digest=bool(life.end and life.end.result) and not node.record.desired.values,
         )
         if type(command) is FetchOutputs:
-            stamp.demand = stamp.demand or demand_of(lifecycle_of(node), life)
+            name = node.record.logical_node_id
+            stamp.demand = stamp.demand or demand_of(name, lifecycle_of(node), life)
             self._stamps[node.attempt] = stamp
         token = origins.STAMP.set(stamp)  # A destroy may rescue files.
         try:

@@ -5,7 +5,8 @@
     begun                    dated to the first command's start; older files are not its results
     outputs.json             the declared outputs, and whether they were fetched since the start
     found.json               with a `workdir`: the files that the outputs matched before the start
-    in-vain                  a fetch has found that the results are not written; see `written.py`
+    in-vain                  a fetch has found required results unwritten; see `written.py`
+    no-results               the same for a job that may rightly write none
 
 Outputs are globs as in a shell, with `**` for any depth.  A matched folder counts with all that is
 in it.  Functions raise OSError.
@@ -51,6 +52,7 @@ are checked before a folder is added, so a single folder may have any size.
 """
 BEGUN, OUTPUTS_FILE, FOUND_FILE = "begun", "outputs.json", "found.json"
 IN_VAIN = "in-vain"
+NO_RESULTS = "no-results"
 ALL_MADE, CARRIED_MAX = ".cluster-reconciler-made*", 2 * 10**9
 """In a list of paths to fetch, `ALL_MADE` means "every file that the command has created".
 
@@ -512,8 +514,8 @@ def has_unfetched(folder: str, work: str) -> bool:
 def is_worth_keeping(folder: str, work: str, kept: str) -> bool:
     """Return whether a node's working folder `work` should be preserved when the node is removed.
 
-    It should if it has unfetched outputs.  It also should if a successful job declared no outputs
-    but created files, provided that there is room in `kept`, the place for preserved folders.
+    It should if it has unfetched outputs.  It also should if a successful job declared or wrote no
+    outputs but created files, provided that `kept`, the place for preserved folders, has room.
 
     The second case does not justify keeping a machine running, so use `has_unfetched` for that
     decision.
@@ -521,7 +523,7 @@ def is_worth_keeping(folder: str, work: str, kept: str) -> bool:
     if has_unfetched(folder, work):
         return True
     with suppress(OSError):
-        return _declares_nothing(folder) and bool(left_behind(folder, work, 1)) and has_room(kept)
+        return _has_no_results(folder) and bool(left_behind(folder, work, 1)) and has_room(kept)
     return False
 
 
@@ -550,6 +552,13 @@ def _size_of(folder: str, _changed: int) -> int:
     return size
 
 
+def _has_no_results(folder: str) -> bool:
+    """Return whether a job has succeeded without results, as all tasks of a sweep rightly may."""
+    if os.path.exists(os.path.join(folder, NO_RESULTS)):
+        return _has_succeeded(folder)
+    return _declares_nothing(folder)
+
+
 def _declares_nothing(folder: str) -> bool:
     """Return whether the node in `folder` is a successful job for which the user listed no
     `outputs`.  Any file of such a job might be a result.
@@ -574,16 +583,17 @@ def has_new_outputs(folder: str, work: str, paths: Sequence[str]) -> bool:
     return False
 
 
-def strays(folder: str, work: str) -> list[tuple[str, int]]:
+def strays(folder: str, work: str, *, is_full: bool = False) -> list[tuple[str, int]]:
     """Return the path and size of files that a successful job wrote in `work`, but that its
     `outputs` setting does not cover.
 
-    The list is empty unless this looks like a mistake: `outputs` is not set, or has a pattern that
-    matches nothing.
+    The list is empty unless this looks like a mistake: `outputs` has a pattern that matches
+    nothing, or the job has no results.  The latter is ignored if the place for them `is_full`.
     """
     paths, files = _declared(folder)["paths"], []
     missing = _unmatched(work, paths)
-    if not (_has_missed_results(folder, paths, missing) or _declares_nothing(folder)):
+    is_precaution = not is_full and _has_no_results(folder)
+    if not (is_precaution or _has_missed_results(folder, paths, missing)):
         return []
     for path in left_behind(folder, work, STRAYS_MAX):
         with suppress(OSError):

@@ -17,6 +17,7 @@ from cluster_reconciler.executors.node.files import (
     BEGUN,
     FOUND_FILE,
     IN_VAIN,
+    NO_RESULTS,
     may_be_mistyped,
     paths_matching,
     version_of,
@@ -135,8 +136,9 @@ class Before:
         present = (glob for glob in expected.required if glob not in missing)
         unwritten = [glob for glob in present if not is_written(glob)]
         if expected.is_in_vain(missing, unwritten):
+            mark = IN_VAIN if expected.is_strict else NO_RESULTS
             with suppress(OSError):  # The fetch matters more.  An empty file fits on a full disk.
-                write_file(os.path.join(self._folder, IN_VAIN), b"", 0)
+                write_file(os.path.join(self._folder, mark), b"", 0)
         return unwritten
 
 

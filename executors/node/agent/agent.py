@@ -665,7 +665,7 @@ class Agent:
         """
         name = request["name"]
         folder, work = self._directories.folder(name), self._directories.work(name)
-        return {"files": strays(folder, work)}
+        return {"files": strays(folder, work, is_full=request.get("is_full", False))}
 
     def on_size(self, request: Message) -> None:
         """Report how many bytes a fetch of the requested outputs would transfer now."""

@@ -40,7 +40,6 @@ from cluster_reconciler.executors.providers.docker.supervisor.exec import ExecSe
 from cluster_reconciler.executors.providers.docker.supervisor.live import ContainerSource
 from cluster_reconciler.executors.providers.docker.supervisor.outputs import (
     OutputFetches,
-    declares_nothing,
     is_glob,
     left_behind,
 )
@@ -309,7 +308,9 @@ class DockerProvider:
                 undeclared = left_behind(disk)
             if undeclared and (
                 self._outputs.may_be_mistyped(identity, disk)
-                or (declares_nothing(disk) and self._leases.has_room_to_keep())
+                or (
+                    self._outputs.has_no_results(identity, disk) and self._leases.has_room_to_keep()
+                )
             ):
                 latest = record.read(disk)
                 end = latest.as_end() if latest else None

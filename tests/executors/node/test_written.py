@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from cluster_reconciler.executors.node import written
+from cluster_reconciler.executors.node import files, written
 from cluster_reconciler.executors.node.files import BEGUN, note_start
 from cluster_reconciler.executors.node.written import Before, Expected, note_before
 
@@ -109,3 +109,24 @@ def test_other_files_are_kept_if_the_job_fails_or_has_written_no_output(
     is_strict, missing, unwritten, is_kept
 ):
     assert Expected(["a", "b*"], (), is_strict).is_in_vain(missing, unwritten) is is_kept
+
+
+@pytest.mark.parametrize(
+    ("is_strict", "is_full", "is_kept"),
+    [(False, False, True), (False, True, False), (True, True, True)],
+)
+def test_a_job_that_need_not_write_keeps_its_other_files_only_while_there_is_room(
+    node, monkeypatch, is_strict, is_full, is_kept
+):
+    monkeypatch.setattr(files, "read_life", lambda _folder: {"end": {"code": 0}})
+    monkeypatch.setattr(files, "KEPT_MAX", 0 if is_full else 1)
+    folder = str(node.folder)
+    work = str(node.work)
+    node.start("out")
+    (node.work / "scratch").touch()
+
+    Before(folder, work).unwritten(Expected(["out"], (), is_strict), ())
+    files.note_fetched(folder, ["out"])
+
+    assert files.is_worth_keeping(folder, work, f"{folder}/kept") is is_kept
+    assert bool(files.strays(folder, work, is_full=is_full)) is is_kept

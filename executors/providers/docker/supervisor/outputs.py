@@ -55,8 +55,8 @@ class OutputFetches:
     def __init__(self) -> None:
         self._fetches = Fetches()
         self._disks: dict[AttemptIdentity, Disk] = {}
-        self._in_vain: set[AttemptIdentity] = set()
-        """The attempts whose fetch has found that the results are not written."""
+        self._in_vain: dict[AttemptIdentity, Expected] = {}
+        """What was expected of each attempt whose fetch has found the results unwritten."""
         self.missing: dict[AttemptIdentity, Sequence[str] | None] = {}
         """The output patterns that matched nothing in each attempt's latest fetch, or None if that
         fetch has not completed.
@@ -96,7 +96,7 @@ class OutputFetches:
         unwritten = fetch.unwritten(expected, missing)
         transfer.note_unwritten(expected, missing, unwritten)
         if expected.is_in_vain(missing, unwritten):
-            self._in_vain.add(identity)
+            self._in_vain[identity] = expected
         return missing
 
     def are_owed(self, identity: AttemptIdentity, disk: Disk) -> bool:
@@ -112,12 +112,16 @@ class OutputFetches:
 
         Raises ProviderError.
         """
-        if identity in self._in_vain:
+        if identity in self._in_vain and self._in_vain[identity].is_strict:
             return True
         missing = self.missing.get(identity)
         if not missing:
             return False
         return may_be_mistyped(_entries(disk, "owed")[1:], missing, _entries(disk, "results"))
+
+    def has_no_results(self, identity: AttemptIdentity, disk: Disk) -> bool:
+        """Return whether the job has declared or written no outputs.  Raises ProviderError."""
+        return identity in self._in_vain or declares_nothing(disk)
 
     def cancel(self, identity: AttemptIdentity) -> None:
         """Cancel the fetch of the node's outputs, if one is in progress."""
@@ -130,7 +134,7 @@ class OutputFetches:
         """
         self.cancel(identity)
         self.missing.pop(identity, None)
-        self._in_vain.discard(identity)
+        self._in_vain.pop(identity, None)
 
     def close(self) -> None:
         """Cancel all fetches of output files that are in progress."""

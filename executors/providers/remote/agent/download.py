@@ -343,7 +343,12 @@ def rescue_after(fetched: Fetched, folder: str, links: Links, node: RemoteNode) 
     """
     above, name = os.path.split(os.path.abspath(folder))
     target = os.path.join(above, RESCUED, name)
-    return _rescue(fetched, target, links, node) if fetched.missing or fetched.unwritten else None
+    if not (fetched.missing or fetched.unwritten):
+        return None
+    is_full = False
+    with suppress(OSError):
+        is_full = bool(fetched.unwritten) and not has_room(os.path.dirname(target))
+    return _rescue(fetched, target, links, node, is_full=is_full)
 
 
 def rescue_undeclared(links: Links, node: RemoteNode) -> Rescue | None:
@@ -378,10 +383,13 @@ def rescued_of(run_id: RunId) -> list[str]:
     return sorted(rescued)
 
 
-def _rescue(fetched: Fetched, target: str, links: Links, node: RemoteNode) -> Rescue | None:
+def _rescue(
+    fetched: Fetched, target: str, links: Links, node: RemoteNode, *, is_full: bool = False
+) -> Rescue | None:
     files = []
     with suppress(ProviderError):
-        files = links.run(node.link.ask_within(STRAYS_S, "strays", name=node.name))["files"]
+        asked = node.link.ask_within(STRAYS_S, "strays", name=node.name, is_full=is_full)
+        files = links.run(asked)["files"]
     paths = []
     bytes_left = RESCUE_BYTES_MAX
     for path, size in files:
