@@ -579,9 +579,14 @@ def _lacking(success: JobRecord, lifecycle: Lifecycle | None) -> tuple[str, ...]
     if success.outputs and not (success.missing_outputs or success.unwritten_outputs):
         return ()
     task = lifecycle.with_values(success.values)
+    settings = success.made_from.settings
+    declared = settings.outputs if settings else None
+    examined = replace(lifecycle, outputs=declared or ()).with_values(success.values).outputs
+    # The fetch has judged its own entries, and one glob says little about another.
+    added = [path for path in task.outputs if path not in examined]
 
     def within(entries: tuple[str, ...]) -> tuple[str, ...]:
-        return tuple(path for path in task.outputs if any(_covers(old, path) for old in entries))
+        return (*entries, *(path for path in added if any(_covers(old, path) for old in entries)))
 
     missing = within(success.missing_outputs)
     unwritten = within(success.unwritten_outputs)

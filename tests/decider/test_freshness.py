@@ -615,3 +615,15 @@ def test_a_success_that_require_outputs_would_now_fail_is_stale(key, outputs, re
     assert run.verdict(ONE) == (stale(OutputLacking(lacking)) if lacking else Done())
     assert run.runs(Mode.STALE) == ({ONE, BEST} if lacking else set())
     assert not run.runs(Mode.RESUME)
+
+
+@pytest.mark.parametrize("outputs", [("m-?.pt", "m-*.pt"), ("*.json", ".meta.json")])
+def test_a_fetched_output_does_not_lack_because_a_similar_glob_has_matched_nothing(outputs):
+    run = Pipeline()
+    made = replace(run.records[ONE].made_from, settings=Settings(outputs=outputs))
+    run.amend(ONE, outputs="trial-0", missing_outputs=outputs[:1], made_from=made)
+
+    keys = Lifecycle(outputs=outputs, require_outputs=True)
+    run.wanted["trial"] = replace(run.wanted["trial"], lifecycle=keys)
+
+    assert isinstance(run.verdict(ONE), Done)
