@@ -122,6 +122,7 @@ def _unmet(project: _Table, lock: _Table, settings: _Table) -> Iterator[str]:
     overridden = {canonicalize_name(override.name) for override in overrides}
     # The lock does not say what other packages would ask for without an override.
     yield from {one["name"] for one in lock.get("manifest", {}).get("overrides", [])} - overridden
+    yield from _overrides_of_more_than_versions(lock, settings, machines)
     copies = [entry for _, locked in _lists(project, lock, settings) for entry in locked]
     for key in "overrides", "constraints":
         copies += lock.get("manifest", {}).get(key, [])
@@ -139,6 +140,19 @@ def _unmet(project: _Table, lock: _Table, settings: _Table) -> Iterator[str]:
             fits = all(_fits(requirement, part.package, copies, settings) for part in found)
             if not (fits or is_replaced):
                 yield name
+
+
+def _overrides_of_more_than_versions(
+    lock: _Table, settings: _Table, machines: list[_Machine]
+) -> set[str]:
+    """Return the edited overrides with a marker or extras, which decide what is installed."""
+    lines = settings.get("override-dependencies", [])
+    locked = lock.get("manifest", {}).get("overrides", [])
+    names = {entry["name"] for entry in locked if entry.keys() & {"marker", "extras"}}
+    for override in map(Requirement, lines):
+        if override.marker or override.extras:
+            names.add(canonicalize_name(override.name))
+    return names.intersection(_differences(lines, locked, settings, machines))
 
 
 def _selections(

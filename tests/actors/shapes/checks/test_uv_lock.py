@@ -59,6 +59,7 @@ def locked(tmp_path_factory):
         ("lint>=1", "lint>=2", ("lint",)),
         ("no-index = true", 'override-dependencies = ["limited==1"]', ()),
         ("no-index = true", 'override-dependencies = ["limited==2"]', ("limited",)),
+        ("no-index = true", 'override-dependencies = ["limited[gpu]"]', ("limited",)),
         ("[Fast]", "", ()),
         ("'3.10'", "'3.11'", ("old",)),
         (', "own"', "", ()),
@@ -162,3 +163,10 @@ def test_a_lock_without_the_projects_sources_is_accepted_if_uv_is_set_to_ignore_
 
     (tmp_path / "uv.toml").write_text("no-sources = true")
     assert Group("w", command="true", requirements=project)
+
+
+def test_a_lock_that_an_override_has_left_without_a_package_is_outdated_once_that_is_wanted():
+    head = """manifest.overrides = [{ name = "b", marker = "sys_platform == 'never'" }]\n"""
+    project = f'{PLAIN}tool.uv.override-dependencies = ["b>=1"]'
+
+    assert outdated_packages(project, head + OLD_LOCK) == ("b",)
