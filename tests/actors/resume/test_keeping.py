@@ -60,7 +60,8 @@ def store_with(state):
         (StoreTrust.INTACT, "absent", offer(), False),
         (StoreTrust.INTACT, "absent", replace(offer(), source=RECORD), True),
         (StoreTrust.DOUBTED, "absent", offer(), True),
-        (StoreTrust.DOUBTED, "absent", offer(outcome="stopped"), False),
+        (StoreTrust.DOUBTED, "running", offer(outcome="stopped"), False),
+        (StoreTrust.INTACT, "absent", offer(outcome="stopped"), False),
         (StoreTrust.DOUBTED, "running", offer(), True),
         (StoreTrust.DOUBTED, "running", offer(attempt=4), False),
         (StoreTrust.DOUBTED, "unfetched", offer(), True),
@@ -150,3 +151,13 @@ def test_a_resumed_takeover_keeps_what_an_interrupted_repeat_has_presumed():
     facts = EarlierWork(stored, StoreTrust.INTACT, job(), (offer(),), mode=Mode.RESUME)
 
     assert keep(facts, NOW).stored.nodes_with_lives(NOW)["t-0"].life.presumes == presumed
+
+
+def test_unfinished_work_that_a_damaged_store_lacks_is_kept_without_ending_its_machine():
+    offered = offer(outcome="started", checkpoint="checkpoints/t-0/1")
+
+    keeping = keep(EarlierWork(store_with("absent"), StoreTrust.DOUBTED, job(), (offered,)), NOW)
+
+    (entry,) = keeping.stored.resting
+    assert entry.life.goes_on_from == f"{offered.home}/checkpoints/t-0/1"
+    assert not (entry.ending or entry.life.result)
