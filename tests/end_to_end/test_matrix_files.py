@@ -134,6 +134,7 @@ def test_tasks_on_slurm_run_again_only_for_edited_and_new_files(tmp_path):
 
 
 @pytest.mark.server
+@pytest.mark.proof
 def test_tasks_on_rented_machines_run_again_only_for_edited_and_new_files(tmp_path):
     def run(line):
         code, said = project.run(*line.split(), seconds=200)

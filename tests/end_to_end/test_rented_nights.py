@@ -190,8 +190,8 @@ def assert_collected(cloud, lines=("ran",)):
         ("vast", "frozen"),
         ("vast", "down"),
         ("ec2", "up"),
-        ("ec2", "wait"),
-        *proofs(("vast", "up"), ("vast", "wait"), ("ec2", "frozen"), ("ec2", "down")),
+        *proofs(("vast", "up"), ("vast", "wait")),
+        *proofs(("ec2", "wait"), ("ec2", "frozen"), ("ec2", "down")),
     ],
     indirect=["cloud"],
 )

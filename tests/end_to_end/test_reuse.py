@@ -91,6 +91,7 @@ def test_tasks_reuse_the_machines_of_a_plug_in_provider(user, shop):
 
 
 @pytest.mark.server
+@pytest.mark.proof
 def test_tasks_reuse_ec2_instances(tmp_path):
     with project_at_ec2(tmp_path) as project:
         write_code(project.folder)
@@ -104,6 +105,7 @@ def test_tasks_reuse_ec2_instances(tmp_path):
 
 
 @pytest.mark.server
+@pytest.mark.proof
 def test_a_new_reconciler_fetches_outputs_from_a_stopped_machine_and_runs_the_remaining_task(
     project,
 ):

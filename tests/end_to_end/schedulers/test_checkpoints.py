@@ -70,7 +70,7 @@ sh -c 'echo half >ckpt; kill -9 $$' || exit 1
 """A job that exits with 1 when its worker is killed during a save, as torchrun does."""
 
 
-@pytest.mark.parametrize("keys", ["", "reuse = true"])
+@pytest.mark.parametrize("keys", [*proofs(""), "reuse = true"])
 def test_a_slurm_job_that_cannot_load_a_half_written_checkpoint_gets_its_copy(tmp_path, keys):
     with alice_on("slurm", tmp_path) as alice:
         alice.write(f"{TEARS}provider = 'cluster'\n{keys}")

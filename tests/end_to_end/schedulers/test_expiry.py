@@ -93,6 +93,7 @@ def test_a_preempted_job_resumes_from_its_last_checkpoint(alice):
     assert_resumed(alice, up, "it was preempted")
 
 
+@pytest.mark.proof
 def test_a_deleted_pod_resumes_from_what_it_saves_in_its_grace_period(tmp_path):
     with alice_on("kubernetes", tmp_path) as alice:
         up = training(alice, "retries = 1")

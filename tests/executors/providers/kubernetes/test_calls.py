@@ -34,10 +34,10 @@ class Server:
             "clusters": [{"name": "c", "cluster": {"server": server}}],
         }))  # fmt: skip
 
-    def machines(self):
+    def machines(self, *, wraps=False):
         return KubernetesMachines(
             find(), python="python3", alone=60, poll_interval=0, start_timeout=3600,
-            boot_of=lambda _: self.boot, is_unused=lambda _: False,
+            boot_of=lambda _: self.boot, is_unused=lambda _: False, wraps=wraps,
         )  # fmt: skip
 
     def run(self, words, input, **_):  # noqa: A002
@@ -269,6 +269,29 @@ def test_the_provider_recognizes_its_pod_without_labels_and_ignores_a_copy_of_th
         assert [(found.id, found.alive) for found in one.list(TAGS)] == [("p", True)]
     metadata["annotations"] = {}
     assert server.after(1, machines).alive
+
+
+@pytest.mark.parametrize(
+    ("restart", "wraps", "do_not_disrupt", "safe_to_evict"),
+    [
+        ("never", False, "true", None),
+        ("never", True, "true", "false"),
+        ("always", False, None, None),
+        ("always", True, None, None),
+    ],
+)
+def test_only_the_pod_of_a_job_asks_autoscalers_to_spare_it(
+    server, restart, wraps, do_not_disrupt, safe_to_evict
+):
+    server.boot = BootSpec(lifecycle=Lifecycle(restart=restart))
+
+    server.machines(wraps=wraps).create("p", TAGS, SHAPE)
+
+    [sent] = server.pods.values()
+    pod = sent["spec"]["template"] if wraps else sent
+    annotations = pod["metadata"]["annotations"]
+    assert annotations.get("karpenter.sh/do-not-disrupt") == do_not_disrupt
+    assert annotations.get("cluster-autoscaler.kubernetes.io/safe-to-evict") == safe_to_evict
 
 
 @pytest.mark.parametrize(("outputs", "seconds"), [((), 60), (("model.pt",), 170)])

@@ -189,6 +189,7 @@ def until_restarted(cluster):
     cluster.until(lambda: cluster.admin("get", "pods", path) == "1")
 
 
+@proof
 def test_a_kubernetes_job_resumes_from_its_checkpoint_after_an_oom_kill(project):
     project.write(w=HUNGRY + "env = { STEP = 'second' }")
     project.up()
@@ -427,6 +428,7 @@ def test_a_new_reconciler_keeps_a_pod_despite_interfering_default_flags_in_kuber
     assert not project.cluster.pods()
 
 
+@proof
 def test_a_new_reconciler_keeps_a_pod_whose_labels_were_removed(project):
     project.write("unattended = '5m'", w=SERVICE)
     project.up()

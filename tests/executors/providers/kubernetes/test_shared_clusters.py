@@ -336,6 +336,7 @@ def test_a_job_whose_pod_exceeds_its_storage_limit_fails_with_advice_to_raise_th
     assert project.process.wait(DEADLINE_S) == 0
 
 
+@proof
 @pytest.mark.parametrize(
     ("provider", "safe_to_evict"), [("", None), (WRAPPED, "false")], ids=["bare", "wrapped"]
 )

@@ -335,6 +335,7 @@ def test_the_up_and_gc_commands_find_a_gangs_slurm_job_after_the_local_state_is_
 
 
 @pytest.mark.timeout(300)
+@proof
 def test_a_slurm_gang_members_failure_during_a_reconciler_outage_is_reported_afterwards(
     project, slurm
 ):

@@ -4,6 +4,7 @@ import pytest
 
 from tests.kits.process.process_kit import paths_under
 from tests.kits.schedulers.slurm_kit import project
+from tests.kits.variants import proofs
 from tests.kits.waiting import until
 
 __all__ = ["project"]
@@ -34,7 +35,7 @@ def release(slurm):
     slurm.admin("scontrol", "release", *slurm.jobs())
 
 
-@pytest.mark.parametrize("keys", ["", 'poll_interval = "20s"'])
+@pytest.mark.parametrize("keys", [*proofs(""), 'poll_interval = "20s"'])
 def test_a_slurm_job_queued_through_a_login_host_runs_without_the_reconciler(project, slurm, keys):
     # given
     queued(project, project.through_login() + keys)
