@@ -1,6 +1,6 @@
 # Runs the steps of .ci/run, which sources this file, and reports on them.
 #
-# The step `some-name` is the function `step_some_name`.  It runs once: nothing is tried again.
+# The step `some-name` is the function `step_some_name`.  It runs once, also if it fails.
 # shellcheck shell=bash
 
 workspace=$(mktemp -d)

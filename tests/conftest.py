@@ -119,7 +119,7 @@ def pytest_collection_modifyitems(items):
 def pytest_runtest_logreport(report):
     """Name a failure at once in CI, where the summary may be half an hour away."""
     if report.failed and os.environ.get("CI") and "PYTEST_XDIST_WORKER" not in os.environ:
-        sys.stderr.write(f"\nFailed: {report.nodeid}\n")
+        sys.stderr.write(f"\nFailed: {report.nodeid}\n{report.longreprtext[-4000:]}\n")
 
 
 def pytest_report_header():

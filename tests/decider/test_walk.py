@@ -18,6 +18,8 @@ from cluster_reconciler.decider.transitions import apply
 from tests.kits.decider.decider_walk import POLICY, SHAPES, deadlines, moves, walk, with_node
 from tests.kits.decider.decider_words import ENDPOINT, LEASE
 
+pytestmark = pytest.mark.search
+
 
 def test_exploring_all_reachable_node_states_covers_every_decision_table_row_and_lasting_stage():
     found = walk()

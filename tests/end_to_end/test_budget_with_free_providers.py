@@ -7,6 +7,7 @@ import pytest
 from tests.kits.clouds.cloud_clock import CENT_S, PATIENT, PRICE, CloudClock
 from tests.kits.clouds.shutdown_timers import expire_timers
 from tests.kits.clouds.vast_kit import project_at_vast
+from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
@@ -153,8 +154,7 @@ def test_a_takeover_after_a_machines_timer_has_kept_the_total_finishes_for_free(
     assert model(project, "trial-1")[-1] == "home"
 
 
-@pytest.mark.proof
-@pytest.mark.parametrize("top", ["", "unattended = '10h'"])
+@pytest.mark.parametrize("top", ["", *proofs("unattended = '10h'")])
 def test_a_spent_budget_outlasts_a_kill_and_a_damaged_state_file(
     project, tmp_path, monkeypatch, top
 ):

@@ -1,11 +1,13 @@
 """A future has the value that the function gives in the script, or the user is told what differs."""
 
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from tests.end_to_end.call_habits import HABITS, ORDINARY, Habit
 from tests.end_to_end.habit_starts import start
+from tests.kits.forks.client import ForkingPopen
 from tests.kits.variants import proofs
 
 pytestmark = [pytest.mark.process, pytest.mark.forked_scripts]
@@ -25,6 +27,12 @@ VARIANTS = (
 )
 """CI checks their rules with another habit, or in `test_running_calls.py`."""
 RIGHT = [name for name, habit in HABITS.items() if not habit.told and name not in VARIANTS]
+
+
+def start_anew(habit, **options):
+    """Use a new Python.  Forks share their addresses, which would hide an address in a key."""
+    with patch.object(ForkingPopen, "forks_scripts", False):
+        return start(habit, **options)
 
 
 def check_first_warnings(name, first):
@@ -49,7 +57,7 @@ def test_a_call_gives_the_scripts_value_and_repeats_only_after_an_edit_that_matt
     check_first_warnings(name, first)
 
     Path("notes.md").write_text("unrelated")
-    second = start(habit, preface="# A note.\ndef plot(): pass\n")
+    second = start_anew(habit, preface="# A note.\ndef plot(): pass\n")
     assert second.theirs == first.ours, second.said
     if habit.repeats:
         assert first.warns_of_repeats, first.said
@@ -65,7 +73,7 @@ def test_a_call_that_cannot_give_the_scripts_value_names_the_cause_at_each_start
     habit = HABITS[name]
 
     first = start(habit)
-    second = start(habit)
+    second = start_anew(habit)
     edited = start(habit, is_edited=True)
 
     for ran in first, second, edited:
@@ -79,6 +87,6 @@ def test_a_call_that_cannot_give_the_scripts_value_names_the_cause_at_each_start
 def test_random_draws_differ_between_calls_and_come_back_when_resumed(user):
     habit = Habit("from random import random, seed\nseed(0)\ndef f(x): return random()")
 
-    first, second = start(habit), start(habit)
+    first, second = start(habit), start_anew(habit)
 
     assert len(set(first.theirs)) == 2 and second.theirs == first.theirs

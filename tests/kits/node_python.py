@@ -20,6 +20,7 @@ ON_THE_OLDEST = (
     "tests/end_to_end/test_reuse.py",
     "tests/end_to_end/test_stable_paths.py",
     "tests/end_to_end/test_upgrade.py",
+    "tests/end_to_end/test_written_outputs.py",
     "tests/executors/node/",
     "tests/executors/providers/exec/test_copies.py",
     "tests/executors/providers/gpus/",

@@ -200,6 +200,7 @@ def test_doc_pages_and_headings_cited_in_the_code_exist(committed_files):
 
 
 @pytest.mark.parametrize("page", DRAWN)
+@pytest.mark.search
 def test_generated_sections_of_the_docs_are_up_to_date(page):
     text = read(f"docs/{page}")
     assert text == filled(text, page), "run: python -m tests.project.lifecycle_documents --write"

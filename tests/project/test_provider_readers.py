@@ -6,6 +6,10 @@ A group is recognised by its variable's name or its parameter's type.
 import ast
 import re
 
+import pytest
+
+pytestmark = pytest.mark.search
+
 PARTS = "actors", "decider", "executors", "messages"
 NAME_OF_GROUP = re.compile(r"g|(.*[._])?(group|groups\[.*\])")
 ADVICE = """a job may list providers, and `group.provider`, `.shape` and `.boot` are only the first's.

@@ -9,6 +9,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.search
+
 PURE_IMPORTS = {
     "bisect", "collections", "collections.abc", "datetime", "enum", "fnmatch", "graphlib",
     "hashlib", "heapq", "itertools", "math", "msgspec", "msgspec.structs", "operator", "re",

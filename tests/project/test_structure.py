@@ -6,6 +6,8 @@ from graphlib import CycleError, TopologicalSorter
 
 import pytest
 
+pytestmark = pytest.mark.search
+
 PACKAGE = "cluster_reconciler"
 PARTS = "actors", "decider", "executors", "messages"
 IMPORT = re.compile(r"^ *(?:from ([\w.]+) )?import (\([^)]*\)|.*)", re.MULTILINE)

@@ -13,7 +13,7 @@ from tests.proofs.search.__main__ import main
 from tests.proofs.search.place import one_node, two_nodes
 from tests.proofs.search.ways import from_ready
 
-pytestmark = pytest.mark.usefixtures("quiet_log")
+pytestmark = [pytest.mark.usefixtures("quiet_log"), pytest.mark.search]
 
 
 @pytest.mark.proof

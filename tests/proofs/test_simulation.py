@@ -18,7 +18,7 @@ from tests.proofs.simulation.running import Mode, run
 from tests.proofs.simulation.schedule import draw
 from tests.proofs.simulation.world import SimulatedWorld
 
-pytestmark = pytest.mark.usefixtures("quiet_log")
+pytestmark = [pytest.mark.usefixtures("quiet_log"), pytest.mark.search]
 
 COMMAND = (sys.executable, "-m", "tests.proofs.simulation")
 

@@ -12,7 +12,7 @@ import pytest
 
 from tests.kits.driver.random_life import Life, told
 
-pytestmark = pytest.mark.usefixtures("quiet_log")
+pytestmark = [pytest.mark.usefixtures("quiet_log"), pytest.mark.search]
 
 ONE, COUNT = os.environ.get("TRACE_SEED"), int(os.environ.get("TRACE_SEEDS", "60"))
 SEEDS = range(COUNT) if ONE is None else [int(ONE)]

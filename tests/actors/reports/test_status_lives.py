@@ -21,7 +21,7 @@ from tests.kits.driver.driver_kit import World
 from tests.kits.driver.random_life import Life, told
 from tests.kits.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.usefixtures("quiet_log")
+pytestmark = [pytest.mark.usefixtures("quiet_log"), pytest.mark.search]
 
 
 class Witness:

@@ -41,6 +41,8 @@ def exec_module(loader, module, load=Loader.exec_module):
     if module.__name__.startswith("cluster_reconciler."):
         adapt(module)
 Loader.exec_module = exec_module
+for name in [name for name in sys.modules if name.startswith("cluster_reconciler.")]:
+    adapt(sys.modules[name])
 """
 _DATED = (
     ".system.clock",

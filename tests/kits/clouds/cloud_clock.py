@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from tests.kits.cli.reconciler_clock import ReconcilerClock
 from tests.kits.clouds.rack import FIRST_UPTIME
 from tests.kits.clouds.shutdown_timers import seconds_left
+from tests.kits.forks.client import FORKABLE
 from tests.kits.waiting import until
 
 CENT_S = 100
@@ -28,6 +29,7 @@ class CloudClock(ReconcilerClock):
 
     def __init__(self, folder, fake, monkeypatch):
         super().__init__(folder)
+        (folder / FORKABLE).touch()
         self._rack = fake.rack
         self._rack.pauses_uptime = True
         self._rack.programs["date"] = _DATE

@@ -20,6 +20,9 @@ from subprocess import PIPE, Popen
 ROOM = 32_000
 """The most bytes in a request.  The server reserves as many for what /proc shows of a program."""
 
+FORKABLE = "forkable"
+"""A file that marks a PYTHONPATH whose `sitecustomize` also works after the package's import."""
+
 _INSTALLED = str(Path(sys.executable).with_name("cluster-reconciler"))
 _READ_AT_START = re.compile(r"PYTHON|LOGURU_|LANG|LC_|LD_|COV")
 _INHERITED = re.compile(
@@ -29,11 +32,18 @@ _UNSUPPORTED = "executable", "preexec_fn", "gid", "gids", "uid"
 _EXECUTE = inspect.signature(Popen._execute_child)
 
 
+def has_forkable_path(variables):
+    return "PYTHONPATH" in variables and os.path.exists(f"{variables['PYTHONPATH']}/{FORKABLE}")
+
+
 def _surroundings(variables):
     """Return what a new Python would inherit from this thread, and a forked one cannot change."""
     thread = Path("/proc/thread-self")
+    at_start = {name: value for name, value in variables.items() if _READ_AT_START.match(name)}
+    if has_forkable_path(variables):
+        del at_start["PYTHONPATH"]
     return (
-        {name: value for name, value in variables.items() if _READ_AT_START.match(name)},
+        at_start,
         _INHERITED.findall((thread / "status").read_text()),
         (thread / "limits").read_text(),
         [os.readlink(thread / "ns" / name) for name in ("mnt", "net", "user")],

@@ -3,6 +3,8 @@
 The default suite and tests with the marker `real_start` start a new Python for each.
 """
 
+from contextlib import ExitStack
+
 import pytest
 
 from tests.kits.forks.client import ForkingPopen, fork_server
@@ -21,14 +23,13 @@ def _forks(item):
     return suite_of(item) in {"process", "server"}
 
 
-@pytest.fixture(scope="session", autouse=True)
-def _fork_server(request):
-    """Start the server before the first test, which would take it for a leak of its own."""
-    if any(map(_forks, request.session.items)):
-        with fork_server():
-            yield
-    else:
-        yield
+@pytest.hookimpl(trylast=True)
+def pytest_collection_finish(session):
+    """Start the server before the first test, which would take it for a process of its own."""
+    if any(map(_forks, session.items)) and not session.config.option.collectonly:
+        running = ExitStack()
+        running.enter_context(fork_server())
+        session.config.add_cleanup(running.close)
 
 
 @pytest.hookimpl(tryfirst=True)

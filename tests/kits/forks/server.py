@@ -112,6 +112,10 @@ def keep_only(files):
 def run(words):
     """Run the program as Python would."""
     sys.orig_argv = words
+    if client.has_forkable_path(os.environ):
+        sys.path.insert(1, os.environ["PYTHONPATH"])
+        sys.modules.pop("sitecustomize", None)
+        importlib.import_module("sitecustomize")
     match words[1:]:
         case ["-P", "-m", module, *arguments]:
             sys.path[0] = os.devnull  # `sys.flags` still says that the first entry is the caller's.

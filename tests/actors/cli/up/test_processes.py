@@ -13,7 +13,7 @@ import pytest
 
 from tests.kits.cli.process_kit import up
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.real_start]
 
 
 __all__ = ["up"]

@@ -9,7 +9,7 @@ from tests.kits.cli.cli_watch_kit import json_lines
 from tests.kits.cli.process_kit import up
 from tests.kits.waiting import until
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.real_start]
 
 
 __all__ = ["up"]

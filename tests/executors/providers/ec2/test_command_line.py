@@ -41,6 +41,7 @@ def project(tmp_path):
         yield made
 
 
+@pytest.mark.real_start
 def test_an_ec2_gang_starts_in_a_zone_with_capacity_and_connects_over_private_addresses(project):
     cloud = project.cloud
     cloud.lag, cloud.no_capacity = 0.5, {"us-east-1a"}

@@ -31,6 +31,7 @@ def project(tmp_path):
         yield made
 
 
+@pytest.mark.real_start
 def test_up_command_runs_jobs_to_completion_on_the_cheapest_available_vast_offers(
     project,
 ):
