@@ -24,6 +24,8 @@ MARK = "BATCH_KIT_MARK"
 class Batch:
     kind, settle_time = "batch", 0
     python = sys.executable
+    stderr = None
+    """Where the first processes write their errors."""
 
     def __init__(self, shared_disk=CommandAddress((), name="login"), time_left=None):  # noqa: B008
         self.traits = Traits(
@@ -35,7 +37,8 @@ class Batch:
     def create(self, name, tags, shape):
         key = f"m{next(self._numbers)}"
         words = first_command(self.python, name, NEVER_S)
-        self._firsts[key] = subprocess.Popen(words, env={**os.environ, MARK: self._key + key})
+        env = {**os.environ, MARK: self._key + key}
+        self._firsts[key] = subprocess.Popen(words, env=env, stderr=self.stderr, text=True)
         step = "env", f"{MARK}={self._key}{key}-step", *handover_words(sys.executable, name)
         address = CommandAddress(step, name=f"job {key}", is_relayed=True)
         self.machines[key] = Machine(key, name, tags, address=address, time_left=self.time_left)

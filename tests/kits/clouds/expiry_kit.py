@@ -2,9 +2,6 @@
 
 import subprocess
 from contextlib import contextmanager
-from functools import partial
-from types import SimpleNamespace
-from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
@@ -66,11 +63,7 @@ class Ending(Batch):
     """Its listing has the last words of first processes, as that of Kubernetes."""
 
     is_holding = False
-
-    def create(self, name, tags, shape):
-        start = partial(subprocess.Popen, stderr=subprocess.PIPE, text=True)
-        with patch("tests.kits.clouds.batch_kit.subprocess", SimpleNamespace(Popen=start)):
-            return super().create(name, tags, shape)
+    stderr = subprocess.PIPE
 
     def list(self, tags):
         queued = {"address": None, "is_queued": True} if self.is_holding else {}
