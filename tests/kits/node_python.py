@@ -8,28 +8,29 @@ import os
 import sys
 
 ON_THE_OLDEST = (
-    "tests/end_to_end/exec/",
-    "tests/end_to_end/test_checkpoint_faults.py",
-    "tests/end_to_end/test_conda.py",
-    "tests/end_to_end/test_inputs.py",
-    "tests/end_to_end/test_live_files.py",
-    "tests/end_to_end/test_matrix_files.py",
-    "tests/end_to_end/test_night.py",
-    "tests/end_to_end/test_requirements.py",
-    "tests/end_to_end/test_retried_files.py",
-    "tests/end_to_end/test_reuse.py",
-    "tests/end_to_end/test_stable_paths.py",
-    "tests/end_to_end/test_upgrade.py",
-    "tests/end_to_end/test_written_outputs.py",
-    "tests/executors/node/",
-    "tests/executors/providers/exec/test_copies.py",
-    "tests/executors/providers/gpus/",
-    "tests/executors/providers/remote/machines/test_timers.py",
-    "tests/executors/providers/ssh/test_conformance.py",
-    "tests/executors/providers/ssh/test_ready_and_stop.py",
-    "tests/executors/providers/ssh/test_uploads.py",
-    "tests/executors/providers/ssh/test_workdir.py",
+    "end_to_end/exec/",
+    "end_to_end/test_checkpoint_faults.py",
+    "end_to_end/test_conda.py",
+    "end_to_end/test_inputs.py",
+    "end_to_end/test_live_files.py",
+    "end_to_end/test_matrix_files.py",
+    "end_to_end/test_night.py",
+    "end_to_end/test_requirements.py",
+    "end_to_end/test_retried_files.py",
+    "end_to_end/test_reuse.py",
+    "end_to_end/test_stable_paths.py",
+    "end_to_end/test_upgrade.py",
+    "end_to_end/test_written_outputs.py",
+    "executors/node/",
+    "executors/providers/exec/test_copies.py",
+    "executors/providers/gpus/",
+    "executors/providers/remote/machines/test_timers.py",
+    "executors/providers/ssh/test_conformance.py",
+    "executors/providers/ssh/test_ready_and_stop.py",
+    "executors/providers/ssh/test_uploads.py",
+    "executors/providers/ssh/test_workdir.py",
 )
+"""Paths below `tests`.  A `ClusterExecutor` in a test would take whole paths for its modules."""
 
 
 def oldest_python():
@@ -39,6 +40,6 @@ def oldest_python():
 def node_python():
     """Return the path of the Python for the machines of the current test or proof."""
     test = os.environ.get("PYTEST_CURRENT_TEST")
-    if test is None or test.startswith(ON_THE_OLDEST):
+    if test is None or test.removeprefix("tests/").startswith(ON_THE_OLDEST):
         return oldest_python()
     return os.path.realpath(sys.executable)

@@ -98,4 +98,4 @@ def test_a_marker_that_its_suite_would_not_find_in_the_text_fails_the_default_su
 
 
 def test_all_files_that_should_run_on_the_oldest_python_exist(repository):
-    assert [name for name in ON_THE_OLDEST if not (repository / name).exists()] == []
+    assert [name for name in ON_THE_OLDEST if not (repository / "tests" / name).exists()] == []

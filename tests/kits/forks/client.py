@@ -10,6 +10,7 @@ import json
 import os
 import re
 import select
+import signal
 import socket
 import subprocess
 import sys
@@ -81,7 +82,9 @@ class ForkingPopen(Popen):
         with ours:
             with theirs, socket.socket(fileno=os.dup(self.server)) as server:
                 socket.send_fds(server, [json.dumps(request).encode()], [theirs.fileno(), *files])
-            self.pid = _read_answer(ours.fileno(), "pid")
+            answer = ours.recv(100)
+            assert answer.startswith(b"pid "), "the fork server has failed, and says why at the end"
+            self.pid = int(answer.removeprefix(b"pid "))
             self._answers = ours.detach()
         self._child_created = True
         pipes = "p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite"
@@ -126,7 +129,8 @@ class ForkingPopen(Popen):
         answered.register(self._answers, select.POLLIN)
         if not answered.poll(0 if flags & os.WNOHANG else None):
             return 0, 0
-        status = _read_answer(self._answers, "status")
+        # There is no answer if the program outlasts the tests, and so the server.
+        status = int(os.read(self._answers, 100) or signal.SIGKILL)
         os.close(self._answers)
         return self.pid, status
 
@@ -136,12 +140,6 @@ class ForkingPopen(Popen):
         with suppress(subprocess.TimeoutExpired):
             self.wait(0)
         return self.returncode
-
-
-def _read_answer(answers, name):
-    kind, _, number = os.read(answers, 100).decode().partition(" ")
-    assert kind == name, f"the fork server has sent no {name}"
-    return int(number)
 
 
 def use(server):

@@ -13,6 +13,7 @@ import os
 import pkgutil
 import runpy
 import select
+import signal
 import socket
 import sys
 import tempfile
@@ -66,7 +67,7 @@ def serve(requests):
 def report_end(pid, answers):
     _, status = os.waitpid(pid, 0)
     try:
-        os.write(answers, b"status %d" % status)
+        os.write(answers, b"%d" % status)
     except ConnectionError:
         pass  # A background reconciler outlives the program that started it.
     finally:
@@ -142,6 +143,7 @@ def exit_quickly(code):
 
 
 def main():
+    on_ctrl_c = signal.signal(signal.SIGINT, signal.SIG_IGN)  # Tests still clean up after that.
     gc.disable()
     preload(cluster_reconciler)
     keeper_program.agent_program()
@@ -150,6 +152,7 @@ def main():
     gc.freeze()
     gc.enable()
     request, files = serve(socket.socket(fileno=int(sys.argv[1])))
+    signal.signal(signal.SIGINT, on_ctrl_c)
     become(request, files)
     server = request["descriptors"][-1]
     os.set_inheritable(server, False)
