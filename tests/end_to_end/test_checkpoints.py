@@ -103,7 +103,7 @@ def copies(project):
 
 
 @pytest.mark.server
-def test_checkpoint_copies_share_unchanged_files_by_hard_link_even_after_a_reconciler_restart(
+def test_checkpoint_copies_show_in_status_and_share_unchanged_files_even_after_a_reconciler_restart(
     project, tmp_path
 ):
     start_saving(project, steps=3)
@@ -112,6 +112,9 @@ def test_checkpoint_copies_share_unchanged_files_by_hard_link_even_after_a_recon
     inode = (first_copy / "ckpt/base").stat().st_ino
     [store] = tmp_path.glob("*/cluster-reconciler/runs/*/store.json")
     project.until(lambda: first_copy.name in store.read_text(), "the copy is in the stored state")
+    [node] = json.loads(project.run("status", "--json")[1])["nodes"]
+    assert node["checkpoint"] == str(first_copy) and node["checkpoint_at"]
+    assert re.search(r"CHECKPOINT.*\n.* ago", project.run("status")[1])
 
     project.kill()
     project.up()
@@ -120,17 +123,6 @@ def test_checkpoint_copies_share_unchanged_files_by_hard_link_even_after_a_recon
         continue_after_copy(project, step)
 
     assert [(copy / "ckpt/base").stat().st_ino for copy in copies(project)] == [inode] * 2
-
-
-@pytest.mark.server
-def test_status_shows_the_latest_checkpoint_copy_and_its_age(project):
-    start_saving(project, steps=1)
-    project.until(lambda: saved_step(project) == 1, "it is saved")
-
-    [node] = json.loads(project.run("status", "--json")[1])["nodes"]
-
-    assert node["checkpoint"] == str(copies(project)[-1]) and node["checkpoint_at"]
-    assert re.search(r"CHECKPOINT.*\n.* ago", project.run("status")[1])
 
 
 @pytest.mark.server

@@ -159,14 +159,6 @@ class TestRunningService:
         assert "1 of 1" in laptop("status").stdout
 
 
-def test_down_command_removes_the_run_from_the_controller(laptop):
-    serve(laptop)
-
-    laptop("down")
-
-    assert list(laptop.there.glob("runs/*")) == []
-
-
 def test_apply_on_a_remote_run_asks_for_confirmation_locally_and_deploys_the_new_code_and_env_vars(
     laptop,
 ):
@@ -228,17 +220,7 @@ def run_on_h0(laptop):
     (laptop.host.home / ".ssh").unlink()
 
 
-@pytest.mark.parametrize(("job_code", "run_code"), [(0, 0), (1, 5)])
-def test_run_command_prints_only_the_output_of_the_job_on_stdout(
-    laptop, run_on_h0, job_code, run_code
-):
-    done = laptop(*run_on_h0, "--", "sh", "-c", f"echo 42; exit {job_code}", code=run_code)
-
-    assert done.stdout == "job-0 | 42\n"
-    assert "NODE" in done.stderr
-
-
-def test_up_command_shows_the_logs_of_a_service_until_the_run_ends(laptop, tmp_path):
+def test_up_command_shows_the_logs_of_a_service_until_down_removes_the_run(laptop, tmp_path):
     script = f"until [ -e {tmp_path}/go ]; do sleep 0.1; done; echo later; exec sleep 600"
     group = f'[groups.web]\nprovider = "process"\ncommand = "echo early; {script}"'
     laptop.write("cluster.toml", f'controller = "h0"\n{group}')
@@ -250,6 +232,7 @@ def test_up_command_shows_the_logs_of_a_service_until_the_run_ends(laptop, tmp_p
     up.wait_for("web-0 | later")
     laptop("down")
 
+    assert list(laptop.there.glob("runs/*")) == []
     assert up.wait() == 0, up.errors
 
 
@@ -287,12 +270,15 @@ def test_wait_command_finds_a_detached_run_by_its_name(laptop, run_on_h0, waitin
     assert laptop.outputs("out") == {"job-0": f"{ODD} cifar s3cret"}
 
 
-def test_a_succeeded_run_and_a_failed_run_keep_separate_logs_on_the_controller(laptop, run_on_h0):
-    laptop(*run_on_h0, "--", "echo", "good")
-
+def test_a_succeeded_and_a_failed_run_each_print_and_keep_only_the_output_of_their_job(
+    laptop, run_on_h0
+):
+    succeeded = laptop(*run_on_h0, "--", "echo", "good")
     failed = laptop(*run_on_h0, "--", "sh", "-c", "echo bad; exit 3", code=5)
 
-    assert "bad" in failed.stdout and "--resume`" in failed.stderr
+    assert (succeeded.stdout, failed.stdout) == ("job-0 | good\n", "job-0 | bad\n")
+    assert "NODE" in succeeded.stderr and "NODE" in failed.stderr
+    assert "--resume`" in failed.stderr
     ended = json.loads(laptop("ps", "--all", "-H", "h0", "--json").stdout)["runs"]
     logs = sorted(laptop("logs", run["id"]).stdout for run in ended)
     assert logs == ["job-0 | bad\n", "job-0 | good\n"]
