@@ -94,7 +94,7 @@ def site(kind, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "kind", ["process", "vast", *proofs("slurm", "kubernetes", "ec2", "docker", "ssh")]
+    "kind", ["vast", *proofs("process", "slurm", "kubernetes", "ec2", "docker", "ssh")]
 )
 def test_a_moved_sweep_loses_a_trial_gains_another_and_keeps_all_numbers(site):
     outputs = site.folder / "outputs"

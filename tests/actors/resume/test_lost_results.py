@@ -16,6 +16,7 @@ from cluster_reconciler.actors.records.reader import read
 from cluster_reconciler.actors.records.spend import spent_in
 from cluster_reconciler.actors.records.writer import note_start, noted_start
 from cluster_reconciler.actors.store.file import RunStore
+from tests.kits.variants import proofs
 from tests.kits.waiting import until
 
 pytestmark = pytest.mark.process
@@ -49,8 +50,16 @@ until [ -e {here}/go-$i ]; do sleep 0.02; done'''
     return folder, early
 
 
-@pytest.mark.parametrize("has_records", [True, False])
-@pytest.mark.parametrize("fault", ["is older", "is missing", "is damaged"])
+@pytest.mark.parametrize(
+    ("fault", "has_records"),
+    [
+        ("is older", True),
+        ("is older", False),
+        ("is missing", False),
+        ("is damaged", True),
+        *proofs(("is missing", True), ("is damaged", False)),
+    ],
+)
 def test_succeeded_jobs_do_not_rerun_when_the_state_file_is_outdated_or_lost(
     user, fault, has_records
 ):

@@ -13,6 +13,7 @@ from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.records.reader import read
 from cluster_reconciler.actors.records.writer import RecordFile
 from cluster_reconciler.actors.store.file import RunStore
+from tests.kits.variants import proofs
 from tests.kits.waiting import until
 
 pytestmark = pytest.mark.process
@@ -456,8 +457,10 @@ def test_undoing_an_edit_repeats_later_steps_only_if_it_had_changed_the_files(us
     assert "stale" not in user("results")
 
 
-@pytest.mark.parametrize("flag", ["--resume", "--stale"])
-@pytest.mark.parametrize("is_killed", [False, True])
+@pytest.mark.parametrize(
+    ("flag", "is_killed"),
+    [("--resume", False), ("--stale", True), *proofs(("--resume", True), ("--stale", False))],
+)
 def test_interrupting_the_repeat_of_a_removed_first_step_keeps_later_results(user, flag, is_killed):
     hold, file = user.folder / "hold", Path("cluster.toml")
     write_sweep(user, "a")

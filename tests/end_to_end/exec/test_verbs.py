@@ -19,6 +19,7 @@ from cluster_reconciler.actors.control.server import CLIENTS_MAX
 from cluster_reconciler.executors.node import sync
 from tests.kits.exec_kit import echo_server, rest_of, user_with_run
 from tests.kits.ports import free_port
+from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.process
@@ -126,7 +127,7 @@ def test_exec_and_cp_on_a_group_skip_nodes_still_waiting_for_a_host(tmp_path):
 
 
 @pytest.mark.server
-@pytest.mark.parametrize("kind", ["process", "ssh", "docker"])
+@pytest.mark.parametrize("kind", ["process", *proofs("ssh", "docker")])
 def test_exec_on_a_failed_job_explains_how_to_keep_the_node_alive_for_debugging(tmp_path, kind):
     command = "echo trace >core; false"
     with user_with_run(tmp_path, kind) as user:

@@ -1,7 +1,8 @@
 """Which laws CI checks for which kind.
 
 SSH hosts, Slurm, Kubernetes and the clouds run the same agent and keeper.  CI checks all laws on SSH
-hosts, and again on Slurm for the provider that the others share.  For those, the rest are proofs.
+hosts.  Slurm repeats all but `OF_THE_NODE`, for the provider that the others share.  A law that CI
+leaves out on a kind is a proof there.
 """
 
 from cluster_reconciler.executors.conformance import LAWS, machine_laws
@@ -37,6 +38,27 @@ OF_A_MACHINE = [
     "files_are_copied_after_a_crash",
 ]
 """These depend on what a machine is, such as a pod, and on how it is entered."""
+OF_THE_NODE = [
+    "a_failed_check_stops_the_start",
+    "a_node_joins_only_when_ready",
+    "a_node_joins_only_when_its_url_answers",
+    "output_is_numbered_by_stream",
+    "arguments_arrive_unchanged",
+    "a_node_that_ignores_term_is_killed",
+    "files_stay_between_lives",
+    "a_life_gets_its_variables",
+    "a_life_ends_at_its_time_limit",
+    "a_node_that_ignores_its_stop_signal_is_killed",
+    "before_stop_runs_once_before_the_signal",
+    "the_signal_follows_a_failed_before_stop",
+    "a_before_stop_that_hangs_leaves_time_for_the_signal",
+    "before_stop_runs_only_for_its_running_command",
+    "a_life_that_before_stop_ends_is_no_success",
+    "a_missing_output_is_named",
+    "no_output_leads_out_of_its_folder",
+    "a_visit_ends_with_its_client_or_its_node",
+]
+"""These depend only on the agent, the keeper and their client, whatever the machine is."""
 
 
 def others(*checked):

@@ -25,11 +25,14 @@ from cluster_reconciler.executors.providers.common.keeper_program import (
 )
 from cluster_reconciler.executors.providers.process.processes import kill_lease, processes_of_lease
 from tests.kits.process.process_kit import SLEEP, STUBBORN
+from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
 pytestmark = pytest.mark.process
 
-PYTHONS = [sys.executable, *filter(None, os.environ.get("KEEPER_PYTHONS", "").split(":"))]
+FURTHER_PYTHONS = [*filter(None, os.environ.get("KEEPER_PYTHONS", "").split(":"))]
+PYTHONS = [*proofs(sys.executable), *FURTHER_PYTHONS] if FURTHER_PYTHONS else [sys.executable]
+"""Beside a further Python, ours is a proof: every test with a local node runs the keeper on it."""
 HELLO = {"t": "hello", "owner": "me", "epoch": 1, "position": 0, "silence": None}
 STOP = encoded({"t": "stop"})
 READY = {"port": None, "command": "test -e up", "output": "", "timeout": 20, "every": None}

@@ -6,9 +6,17 @@ import pytest
 
 from cluster_reconciler import DesiredNodeShape, DockerProvider
 from cluster_reconciler.executors.conformance import LAWS, Subject, check
+from tests.kits.conformance.shares import others
 from tests.kits.docker.engines import IMAGE, own_engine
+from tests.kits.variants import proofs
 
 pytestmark = pytest.mark.server
+
+REPEATED = [
+    "a_before_stop_that_hangs_leaves_time_for_the_signal",
+    "a_node_joins_only_when_its_url_answers",
+]
+"""`test_before_stop.py` and `supervisor/test_ready_http.py` check these in more detail."""
 
 
 def subject(engine):
@@ -22,7 +30,7 @@ def podman():
         yield engine
 
 
-@pytest.mark.parametrize("law", LAWS)
+@pytest.mark.parametrize("law", [*others(REPEATED), *proofs(*REPEATED)])
 def test_docker_provider_passes_the_checks_required_of_every_provider(engine, law):
     check(law, subject(engine))
 

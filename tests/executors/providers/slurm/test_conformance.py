@@ -3,9 +3,11 @@
 import pytest
 
 from cluster_reconciler import SlurmProvider
-from cluster_reconciler.executors.conformance import LAWS, Subject, check
+from cluster_reconciler.executors.conformance import Subject, check
 from cluster_reconciler.executors.providers.slurm.clients import Clients
 from cluster_reconciler.executors.providers.slurm.machines import SlurmMachines
+from tests.kits.conformance.shares import OF_THE_NODE, others
+from tests.kits.variants import proofs
 
 pytestmark = pytest.mark.server
 
@@ -18,6 +20,6 @@ def machines():
     return SlurmMachines(Clients(None, "python3", None), python="python3", poll_s=0, timeout=120)
 
 
-@pytest.mark.parametrize("law", LAWS)
+@pytest.mark.parametrize("law", [*others(OF_THE_NODE), *proofs(*OF_THE_NODE)])
 def test_slurm_provider_passes_the_checks_required_of_every_provider(slurm, law):
     check(law, Subject(machines if law == "list_compares_every_tag" else provider))

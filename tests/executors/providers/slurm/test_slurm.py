@@ -19,6 +19,7 @@ from tests.kits.process.process_kit import paths_under
 from tests.kits.schedulers.machine_clock import MachineClock
 from tests.kits.schedulers.slurm_kit import SERVICE, project
 from tests.kits.ssh.lives_kit import Job
+from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
 __all__ = ["project"]
@@ -62,7 +63,7 @@ def blocker(slurm, *options):
 
 
 @pytest.mark.server
-@pytest.mark.parametrize("where", ["on a login node", "through ssh"])
+@pytest.mark.parametrize("where", ["on a login node", *proofs("through ssh")])
 def test_a_slurm_job_receives_its_code_and_gpus_and_its_outputs_are_downloaded_to_the_project(
     project, slurm, where
 ):

@@ -9,12 +9,13 @@ from tests.kits.ports import free_port
 from tests.kits.process.servers import IN_ORDER, master_in, record_in, serve
 from tests.kits.ssh.cloud import Cloud
 from tests.kits.ssh.ssh_kit import workers
+from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.server
 
 
-@pytest.mark.parametrize("kind", ["hosts", "cloud"])
+@pytest.mark.parametrize("kind", ["hosts", *proofs("cloud")])
 def test_cluster_shutdown_stops_a_remote_client_before_the_server_that_it_uses(
     lab, start, tmp_path, kind
 ):
