@@ -208,9 +208,13 @@ class Demand(Struct, frozen=True):
 
     required: tuple[str, ...]
     carried_files: frozenset[str] = frozenset()
-    """The files that tries on earlier machines have written."""
+    """The files from which the job has continued on this machine."""
     is_strict: bool = False
     """Whether the group has `require_outputs = "written"`."""
+    carried: tuple[str, ...] = ()
+    """The required entries that the same command and code have written on earlier machines."""
+    summaries: tuple[str, ...] = ()
+    checkpoints: tuple[str, ...] = ()
 
 
 class Stamp:

@@ -118,7 +118,8 @@ class Provenance:
         )
         if type(command) is FetchOutputs:
             name = node.record.logical_node_id
-            stamp.demand = stamp.demand or demand_of(name, lifecycle_of(node), life)
+            describe = partial(self.origin_of, node, life, provisioner.secrets, stamp.id)
+            stamp.demand = stamp.demand or demand_of(name, lifecycle_of(node), life, describe)
             self._stamps[node.attempt] = stamp
         token = origins.STAMP.set(stamp)  # A destroy may rescue files.
         try:

@@ -99,7 +99,9 @@ def result_of(life: Life) -> Result:
     if life.lacks:
         has_unwritten = type(life.fetch) is Fetched and life.fetch.unwritten
         verb = "writing to" if has_unwritten else "making"
-        cause = f"exited with code 0 without {verb} {', '.join(life.lacks)} (require_outputs)"
+        rule = " ignores the summary, and files older than the job or its last edit"
+        key = f"require_outputs{rule if has_unwritten else ''}"
+        cause = f"exited with code 0 without {verb} {', '.join(life.lacks)} ({key})"
         return Result(JobResult.FAILED, f"{cause}; correct the command or `outputs`")
     return Result(JobResult.FAILED, life.fetch) if type(life.fetch) is NotFetched else _SUCCESS
 

@@ -6,7 +6,7 @@
     outputs.json             the declared outputs, and whether they were fetched since the start
     found.json               with a `workdir`: the files that the outputs matched before the start
     in-vain                  a fetch has found required results unwritten; see `written.py`
-    no-results               the same for a job that may rightly write none
+    no-results               a fetch doubts that the outputs hold the results, but fails no job
 
 Outputs are globs as in a shell, with `**` for any depth.  A matched folder counts with all that is
 in it.  Functions raise OSError.

@@ -201,6 +201,8 @@ class LifeRecord(TypedDict):
 
 class _SpecOptions(TypedDict, total=False):
     life: Life
+    recipe: str
+    """A hash of the command and its code.  See `written.py`."""
     time_limit: float
     """The seconds for which the command may run, counted from its start."""
     hold: float

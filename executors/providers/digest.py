@@ -1,5 +1,6 @@
 """Computes digests of specs that stay the same across processes and releases."""
 
+import os
 from functools import cache
 from hashlib import sha256
 
@@ -51,6 +52,14 @@ def life_digest(session: BootstrapSessionSpec) -> str:
     if lifecycle and lifecycle.time_limit and session.life and session.life.is_setup:
         lifecycle = replace(lifecycle, time_limit=SETUP_TIME)  # It is `setup_time` here.
     return digest_of(replace(boot, env=env, lifecycle=lifecycle))
+
+
+def recipe_digest(session: BootstrapSessionSpec) -> str:
+    """Hash a node's command, variables and code, but not settings such as its time limit."""
+    boot = session.boot_without_addresses
+    env = sorted(item for item in boot.env.items() if not named_node(item[1]))
+    code = os.path.basename(session.life.code) if session.life else ""
+    return sha256(ascii((boot.start_swactor_command, [*boot.args], env, code)).encode()).hexdigest()
 
 
 _fields = cache(msgspec.structs.fields)

@@ -12,6 +12,7 @@ from tests.kits.schedulers.alice import alice_on
 from tests.kits.schedulers.fixtures import no_settings_of_the_user
 from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.variants import proofs
+from tests.kits.waiting import until
 
 __all__ = ["engine", "no_settings_of_the_user"]
 
@@ -22,14 +23,18 @@ KEYS = f"{WRITTEN}provider = 'cluster'\n"
 SETUP = "setup = 'mkdir -p out; test -e out/a || echo base >out/a'\n"
 SECOND_TRY_IDLES = "test -e out/a && exit; mkdir out; touch out/a; false"
 JOBS = {
-    "empty": ("failed", "mkdir -p out/sub; echo x >stray.pt", ""),
+    "empty": (
+        "failed",
+        "mkdir -p out/sub; echo {} >out/s.json; echo x >stray.pt",
+        "summary = 'out/s.json'",
+    ),
     "setup": ("failed", "true", SETUP),
     "moved": (
         "failed",
         "test -e log || ! touch log",
         SETUP + "restart_on = 'new-machine'\ncheckpoints = ['log']",
     ),
-    "edits": ("succeeded", "echo tune >out/a", SETUP),
+    "edits": ("succeeded", "echo tune >out/a; echo x >stray.pt", SETUP),
     "dated": ("succeeded", "mkdir out; touch -t 200101010000 out/a", ""),
     "links": (
         "succeeded",
@@ -81,9 +86,17 @@ def test_each_kind_tells_the_work_of_a_try_from_what_was_there(user, request, ca
         said = user("up", code=5)
 
         assert results_in(said) == expected
+        assert re.search("are kept in .*edits-0", said)
         assert "without writing to out" in said
         assert re.search("are kept in .*empty-0", said)
         assert "removed with its working folder" not in said
+
+        write(user, group("typo", "touch out; echo saved; exec sleep 300", KEYS), table)
+        user("up -d")
+        until(lambda: "saved" in user("logs typo-0"))
+        write(user, group("typo", "true", KEYS), table)
+        user("apply --yes")
+        assert "older than the job or its last edit" in user("wait", code=5)
 
 
 @pytest.mark.server

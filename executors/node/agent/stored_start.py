@@ -86,10 +86,11 @@ def prepare_keeper(directories: NodeDirectories, request: dict[str, Any]) -> Spe
     add_machine(spec, directories)
     add_gang_hosts(spec)
     directories.write(name, START_FILE, request["start"])
+    recipe = spec.get("recipe", "")
     logs = [path for paths in spec["sources"].values() for path in paths]
 
     def note(*, is_setup: bool = False) -> None:
-        note_before(folder, directories.work(name), request["outputs"], is_setup=is_setup)
+        note_before(folder, directories.work(name), request["outputs"], recipe, is_setup=is_setup)
         note_start(folder, request["outputs"], is_setup=is_setup, logs=logs)
 
     note(is_setup=is_setup or "setup" in spec)

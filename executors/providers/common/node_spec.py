@@ -16,7 +16,7 @@ from cluster_reconciler.executors.durations import parse_text
 from cluster_reconciler.executors.node.protocol import Life, Ready, Spec
 from cluster_reconciler.executors.provider import BootstrapContext, ProviderError
 from cluster_reconciler.executors.providers.common.keeper_program import environment_program
-from cluster_reconciler.executors.providers.digest import life_digest
+from cluster_reconciler.executors.providers.digest import life_digest, recipe_digest
 from cluster_reconciler.executors.redaction.secret_references import parts_to_hide, resolve_env
 from cluster_reconciler.executors.redaction.secret_words import secrets_of
 from cluster_reconciler.messages import (
@@ -101,6 +101,7 @@ def node_spec(
     if life is not None:
         lifecycle = boot.lifecycle or Lifecycle()
         spec["life"] = _life(life, lifecycle, life_digest(session))
+        spec["recipe"] = recipe_digest(session)
         # A task with `reuse` runs where the setup of its machine has run.
         if lifecycle.is_job and (life.is_setup or not lifecycle.reuse):
             _add_stable_name(spec, identity, is_pool=lifecycle.reuse)

@@ -31,7 +31,7 @@ from msgspec import UNSET, UnsetType
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.files import NAMED_MAX
-from cluster_reconciler.executors.node.globs import covers, parts_of
+from cluster_reconciler.executors.node.globs import parts_of
 from cluster_reconciler.executors.node.trees.listing import (
     SIZE_MAX,
     BadStream,
@@ -290,7 +290,7 @@ class Transfer:
 
     @property
     def carried_files(self) -> frozenset[str]:
-        """Return the files that the job's tries on earlier machines have written."""
+        """Return the files from which the job has continued on this machine."""
         demand = self._stamp.demand if self._stamp else None
         return demand.carried_files if demand else frozenset()
 
@@ -299,9 +299,9 @@ class Transfer:
         if self._stamp is None or (demand := self._stamp.demand) is None:
             return Expected([path for path in paths if not path.startswith(ALL_MADE)])
         required = [glob for glob in demand.required if glob in paths]
-        files = demand.carried_files
-        carried = [glob for glob in required if any(covers(glob, path) for path in files)]
-        return Expected(required, carried, demand.is_strict)
+        return Expected(
+            required, demand.carried, demand.is_strict, demand.summaries, demand.checkpoints
+        )
 
     def note_unwritten(
         self, expected: Expected, missing: Sequence[str], unwritten: Sequence[str]

@@ -31,6 +31,7 @@ from cluster_reconciler.executors.providers.common.restoring import (
     restoring_tree,
     warn_of_restore,
 )
+from cluster_reconciler.executors.providers.digest import recipe_digest
 from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 from cluster_reconciler.executors.text import quoted, some
 from cluster_reconciler.messages import BootstrapSessionSpec, Lifecycle, LifeSpec
@@ -126,7 +127,8 @@ class WorkingFolder:
             self._bring_inputs(life, own)
         elif not self.workdir and (guard := guard_of(session)):
             code.until_steady(partial(self._restore, session, life, guard))
-        note_before(self._lease, self.path, lifecycle.outputs, is_setup=life.is_setup)
+        recipe = recipe_digest(session)
+        note_before(self._lease, self.path, lifecycle.outputs, recipe, is_setup=life.is_setup)
         files.note_start(self._lease, lifecycle.outputs, is_setup=life.is_setup)
 
     def _restore(self, session: BootstrapSessionSpec, life: LifeSpec, guard: FileGuard) -> None:

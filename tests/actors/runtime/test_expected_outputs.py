@@ -1,10 +1,25 @@
 """A fetch looks for written outputs only where their lack suggests a mistake."""
 
+from datetime import UTC, datetime
+
 import pytest
+from msgspec.structs import replace
 
 from cluster_reconciler.actors.runtime.expected_outputs import demand_of
 from cluster_reconciler.decider import Life
+from cluster_reconciler.executors import origins
 from cluster_reconciler.messages import Lifecycle
+
+FIRST = origins.Origin(
+    ids=("a",),
+    run="r",
+    run_id=1,
+    node="t-0",
+    attempt=1,
+    fetched_at=datetime(2026, 1, 1, tzinfo=UTC),
+    env={"LR": "1"},
+    written=("out",),
+)
 
 
 @pytest.mark.parametrize(
@@ -14,4 +29,25 @@ from cluster_reconciler.messages import Lifecycle
 def test_of_a_gang_only_the_first_member_is_expected_to_write(node, together, required):
     job = Lifecycle(restart="never", outputs=("out",), together=together)
 
-    assert demand_of(node, job, Life()).required == required
+    assert demand_of(node, job, Life(), lambda: FIRST).required == required
+
+
+@pytest.mark.parametrize(
+    ("change", "carried"),
+    [
+        ({"attempt": 2}, ("out",)),
+        ({"provider": "other", "env": {}}, ("out",)),
+        ({"env": {"LR": "plain-env:LR"}}, ("out",)),
+        ({"env": {"LR": "2"}}, ()),
+        ({"command": "other"}, ()),
+        ({"code": "other"}, ()),
+    ],
+)
+def test_the_files_of_an_earlier_machine_count_until_an_edit(tmp_path, change, carried):
+    (tmp_path / "out").touch()
+    origins.write(str(tmp_path), FIRST)
+    job = Lifecycle(restart="never", outputs=("out",))
+
+    demand = demand_of("t-0", job, Life(resumes=str(tmp_path)), lambda: replace(FIRST, **change))
+
+    assert (demand.carried, demand.carried_files) == (carried, {"out"})

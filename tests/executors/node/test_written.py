@@ -17,8 +17,8 @@ class Node:
         self.out.mkdir(parents=True)
         (self.out / "old").write_text("old")
 
-    def start(self, *outputs, is_setup=False):
-        note_before(str(self.folder), str(self.work), outputs, is_setup=is_setup)
+    def start(self, *outputs, is_setup=False, recipe="first"):
+        note_before(str(self.folder), str(self.work), outputs, recipe, is_setup=is_setup)
         note_start(str(self.folder), outputs, is_setup=is_setup)
 
     def unwritten(self, *outputs, carried=()):
@@ -73,6 +73,48 @@ def test_what_a_second_setup_writes_does_not_count(node):
     node.start("out")
 
     assert node.unwritten("out") == ["out"]
+
+
+def test_a_file_from_before_an_edit_is_fetched_but_proves_no_work(node):
+    node.start("out")
+    (node.out / "a").touch()
+
+    node.start("out", recipe="second")
+
+    assert node.unwritten("out") == ["out"]
+    assert not Before(str(node.folder), str(node.work)).is_old("out/a")
+    (node.out / "b").touch()
+    node.start("out", recipe="second")
+    assert node.unwritten("out") == []
+    node.start("out")
+    assert node.unwritten("out") == ["out"]
+
+
+@pytest.mark.parametrize(
+    ("expected", "unwritten", "is_kept"),
+    [
+        (Expected(["out"]), [], False),
+        (Expected(["out"], summaries=["out/a"]), ["out"], True),
+        (Expected(["out"], checkpoints=["out/a"]), [], True),
+        (Expected(["out"], checkpoints=["out/b"]), [], False),
+        (Expected(["out/a"], checkpoints=["out"]), [], False),
+        (Expected(["out"], is_strict=True), [], True),
+        (Expected(["out/a", "*.pt"], is_strict=True), ["*.pt"], True),
+        (Expected(["out/a"], is_strict=True), [], False),
+    ],
+)
+def test_other_files_are_kept_if_the_written_one_may_not_be_the_result(
+    node, monkeypatch, expected, unwritten, is_kept
+):
+    monkeypatch.setattr(files, "read_life", lambda _folder: {"end": {"code": 0}})
+    node.start(*expected.required)
+    (node.out / "a").touch()
+    (node.work / "stray").touch()
+
+    assert Before(str(node.folder), str(node.work)).unwritten(expected, ()) == unwritten
+
+    assert bool(files.strays(str(node.folder), str(node.work))) is is_kept
+    assert not files.strays(str(node.folder), str(node.work), is_full=True)
 
 
 def test_the_work_of_an_earlier_machine_counts_while_it_is_there(node):

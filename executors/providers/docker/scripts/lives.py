@@ -23,6 +23,7 @@ And in `KEPT`:
 - `before`: the working folder's files before the command first ran.
 - `found`: the files that `results` matched then, each as `./PATH`.  `/GLOB` follows those of an
   entry that was listed completely.
+- `recipe`: a hash of the latest command and its code.  When it changes, `found` is listed again.
 
 The container is not restarted for a life, because that could change its address.  The files in
 `KEPT` are on its disk, so they can be read after a stop, while secrets stay in memory.
@@ -238,6 +239,10 @@ def start(
         lines += [f"true >{before}; true >{found}"]
     else:
         lines += [f"[ -s {before} ] || {{ printf '\\000'; {listing(mounts)}; }} >{before}"]
+        noted = f"{KEPT}/recipe"
+        recipe = quote(spec.get("recipe", ""))
+        lines += [f"cr_x=; [ ! -s {noted} ] || read cr_x <{noted}"]
+        lines += [f'[ "$cr_x" = {recipe} ] || {{ true >{found}; echo {recipe} 1<>{noted}; }}']
         lines += [f"[ -s {found} ] || ({_find_files(life['results'])}\n) >{found}"]
         if has_outputs:
             owed = "yes" if life["results"] else "sum"

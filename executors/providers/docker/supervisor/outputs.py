@@ -19,7 +19,7 @@ from cluster_reconciler.executors.node.files import LARGE_BYTES, may_be_mistyped
 from cluster_reconciler.executors.node.globs import covers, parts_of
 from cluster_reconciler.executors.node.trees.listing import Entry
 from cluster_reconciler.executors.node.trees.tar import END, member_of
-from cluster_reconciler.executors.node.written import Expected
+from cluster_reconciler.executors.node.written import Expected, counts_for
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.outputs import Fetches, Transfer
 from cluster_reconciler.executors.providers.docker.containers import runs
@@ -55,8 +55,8 @@ class OutputFetches:
     def __init__(self) -> None:
         self._fetches = Fetches()
         self._disks: dict[AttemptIdentity, Disk] = {}
-        self._in_vain: dict[AttemptIdentity, Expected] = {}
-        """What was expected of each attempt whose fetch has found the results unwritten."""
+        self._doubted: dict[AttemptIdentity, bool] = {}
+        """The attempts whose results may lie outside their outputs, and whether that fails them."""
         self.missing: dict[AttemptIdentity, Sequence[str] | None] = {}
         """The output patterns that matched nothing in each attempt's latest fetch, or None if that
         fetch has not completed.
@@ -93,10 +93,12 @@ class OutputFetches:
         fetch = Fetch(disk, transfer)
         missing = fetch.bring(paths)
         expected = transfer.expected(paths)
-        unwritten = fetch.unwritten(expected, missing)
+        unwritten, is_doubtful = fetch.examine(expected, missing)
         transfer.note_unwritten(expected, missing, unwritten)
         if expected.is_in_vain(missing, unwritten):
-            self._in_vain[identity] = expected
+            self._doubted[identity] = expected.is_strict
+        elif is_doubtful:
+            self._doubted[identity] = False
         return missing
 
     def are_owed(self, identity: AttemptIdentity, disk: Disk) -> bool:
@@ -112,7 +114,7 @@ class OutputFetches:
 
         Raises ProviderError.
         """
-        if identity in self._in_vain and self._in_vain[identity].is_strict:
+        if self._doubted.get(identity):
             return True
         missing = self.missing.get(identity)
         if not missing:
@@ -120,8 +122,8 @@ class OutputFetches:
         return may_be_mistyped(_entries(disk, "owed")[1:], missing, _entries(disk, "results"))
 
     def has_no_results(self, identity: AttemptIdentity, disk: Disk) -> bool:
-        """Return whether the job has declared or written no outputs.  Raises ProviderError."""
-        return identity in self._in_vain or declares_nothing(disk)
+        """Return whether the job may have no results in its outputs.  Raises ProviderError."""
+        return identity in self._doubted or declares_nothing(disk)
 
     def cancel(self, identity: AttemptIdentity) -> None:
         """Cancel the fetch of the node's outputs, if one is in progress."""
@@ -134,7 +136,7 @@ class OutputFetches:
         """
         self.cancel(identity)
         self.missing.pop(identity, None)
-        self._in_vain.pop(identity, None)
+        self._doubted.pop(identity, None)
 
     def close(self) -> None:
         """Cancel all fetches of output files that are in progress."""
@@ -202,17 +204,23 @@ class Fetch:
                 self._warn_of_image_files()
         return [pattern for pattern, paths in matches.items() if not paths]
 
-    def unwritten(self, expected: Expected, missing: Sequence[str]) -> list[str]:
-        """Return the required entries that `bring` has found, but that hold no file of any try."""
+    def examine(self, expected: Expected, missing: Sequence[str]) -> tuple[list[str], bool]:
+        """Return the entries that `bring` has found unwritten, and `Expected.is_doubtful`."""
         before = Before(self._disk)
 
-        def is_written(glob: str) -> bool:
-            for files in self._files_of(glob):
+        def is_written(glob: str, ignored: Sequence[str]) -> bool:
+            for times in self._files_of(glob):
+                files = {name: times[name] for name in times if counts_for(glob, name, ignored)}
                 if files and (glob in expected.carried or before.has_written(files)):
                     return True
             return False
 
-        return [glob for glob in expected.required if glob not in missing and not is_written(glob)]
+        def is_file(glob: str) -> bool:
+            return posixpath.normpath(glob) in self._times
+
+        present = (glob for glob in expected.required if glob not in missing)
+        unwritten = [glob for glob in present if not is_written(glob, expected.summaries)]
+        return unwritten, expected.is_doubtful(is_written, is_file)
 
     def _files_of(self, glob: str) -> Iterator[dict[str, float]]:
         """Yield the fetched files of an entry, and then those of other entries that it links to."""

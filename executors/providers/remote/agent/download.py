@@ -66,7 +66,7 @@ _UNCHANGED = (
     "them: {}"
 )
 _WITHOUT_OUTPUTS = (
-    "{}: it has no `outputs`, so the files that its command made were rescued to {}{}; "
+    "{}: files that its command made and that `outputs` does not name were rescued to {}{}; "
     "remove that when you have what you need, and name such files in `outputs`"
 )
 
@@ -347,7 +347,7 @@ def rescue_after(fetched: Fetched, folder: str, links: Links, node: RemoteNode) 
         return None
     is_full = False
     with suppress(OSError):
-        is_full = bool(fetched.unwritten) and not has_room(os.path.dirname(target))
+        is_full = not has_room(os.path.dirname(target))
     return _rescue(fetched, target, links, node, is_full=is_full)
 
 

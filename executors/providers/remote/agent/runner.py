@@ -215,7 +215,7 @@ class Runner:
         return EndpointLookup(HostEndpoint(link.peer_host, link.name, (), link.ports, hardware))
 
     def rescues(self, node: RemoteNode) -> bool:
-        """Save the files of a job that declares no `outputs`, before its node is removed.
+        """Save the files of a job whose `outputs` may lack its result, before its node is removed.
 
         The first call starts the download.  Keep calling while the result is True, and then call
         `remove`.  Nothing is downloaded if the files would survive the removal anyway.  Raises
@@ -228,7 +228,7 @@ class Runner:
             rescue = rescue_undeclared(self.links, node)
         if rescue is None or isinstance(self._rescue(node, rescue), Fetched):
             return False
-        what = "the rescue of the files that it has made, since it has no `outputs`"
+        what = "the rescue of the files that it has made and that `outputs` does not name"
         self.links.notices.waits(node.identity, Wait(what, max(0.0, rescue.until - monotonic())))
         return True
 

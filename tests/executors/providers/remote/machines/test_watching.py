@@ -602,6 +602,16 @@ def test_a_job_that_declares_only_a_metrics_file_still_has_its_other_files_saved
 
 
 @pytest.mark.process
+def test_a_job_that_must_write_to_a_folder_has_its_other_files_saved(tmp_path):
+    job = Lifecycle("never", outputs=("out",), outputs_to=str(tmp_path), require_outputs="written")
+
+    with running(Cloud(), workers(1, "mkdir out; touch out/log model", lifecycle=job)) as cluster:
+        assert cluster.wait_finished(DEADLINE_S).counts.succeeded == 1
+
+    assert [one.name for one in default_state_dir().glob("unfetched/*/*")] == ["model"]
+
+
+@pytest.mark.process
 @pytest.mark.parametrize("abandons", [False, True])
 def test_shutdown_aborts_a_stalled_fetch_of_a_jobs_leftover_files_and_keeps_those_that_arrived(
     monkeypatch, abandons
