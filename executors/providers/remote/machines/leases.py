@@ -527,13 +527,19 @@ class Leases(Generic[R]):
         return is_gone
 
     def rescues(self, record: R, machine: str) -> bool:
-        """Download the files of a job that declares no `outputs`, before its machine is destroyed.
+        """Download the files of a job whose `outputs` may lack its result, before its machine goes.
 
         Return True while the download is running.  Call this until it returns False, and only then
         call `remove_node`.
         """
         is_known = record.spec is not None or self._runner.session(record.identity) is not None
-        if record.lifecycle.names_results or (is_known and not record.lifecycle.is_job):
+        job = record.lifecycle
+        if is_known and not job.is_job:
+            return False
+        # Only a fetch raises such a doubt, so no other machine is worth waiting for.
+        may_be_doubted = job.requires_written or bool(job.checkpoints)
+        was_reached = record.node is not None and not record.has_died
+        if job.names_results and not (may_be_doubted and was_reached):
             return False
         with suppress(Exception):  # A rented machine must go, whatever happens on it.
             node = record.node if record.is_new else self._node(record, machine)
