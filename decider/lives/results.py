@@ -97,11 +97,11 @@ def result_of(life: Life) -> Result:
     if life.result is JobResult.FAILED:
         return Result(JobResult.FAILED, life.verdict)
     if life.lacks:
-        has_unwritten = type(life.fetch) is Fetched and life.fetch.unwritten
-        verb = "writing to" if has_unwritten else "making"
-        rule = " ignores the summary, and files older than the job or its last edit"
-        key = f"require_outputs{rule if has_unwritten else ''}"
-        cause = f"exited with code 0 without {verb} {', '.join(life.lacks)} ({key})"
+        names = ", ".join(life.lacks)
+        cause = f"exited with code 0 without making {names} (require_outputs)"
+        if type(life.fetch) is Fetched and life.fetch.unwritten:
+            rule = "ignores the summary, and files older than the job or its last edit"
+            cause = f"exited with code 0 without writing to {names} (require_outputs {rule})"
         return Result(JobResult.FAILED, f"{cause}; correct the command or `outputs`")
     return Result(JobResult.FAILED, life.fetch) if type(life.fetch) is NotFetched else _SUCCESS
 
