@@ -8,14 +8,15 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.kits.docker.engines import IMAGE, own_engine, root_files
+from tests.kits.docker.engines import IMAGE, root_files
+from tests.kits.docker.fixtures import engine
 from tests.kits.schedulers.alice import alice_on
 from tests.kits.schedulers.box import UID
 from tests.kits.schedulers.fixtures import no_settings_of_the_user
 from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.variants import proofs
 
-__all__ = ["no_settings_of_the_user"]
+__all__ = ["engine", "no_settings_of_the_user"]
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
 
@@ -38,15 +39,6 @@ test $(wc -l <texts/.saved) = 3'''
 """
 SETUP = "setup = 'echo up >>texts/set; test -e tried || ! touch tried'"
 REUSE = "reuse = true\nparallel = 1\nsetup = 'true'"
-
-
-@pytest.fixture
-def engine(user, monkeypatch):
-    monkeypatch.setenv("DOCKER_CONFIG", str(user.folder))
-    monkeypatch.delenv("DOCKER_CONTEXT", raising=False)
-    with own_engine() as engine:
-        monkeypatch.setenv("DOCKER_HOST", engine.host)
-        yield engine
 
 
 def write_texts(folder):

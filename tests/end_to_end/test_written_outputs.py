@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.test_retried_files import engine
 from tests.kits.docker.engines import IMAGE
+from tests.kits.docker.fixtures import engine
 from tests.kits.schedulers.alice import alice_on
 from tests.kits.schedulers.fixtures import no_settings_of_the_user
 from tests.kits.ssh.hosts import QUICK, Lab
