@@ -51,10 +51,11 @@ def test_an_interactive_shell_follows_the_size_of_the_terminal_and_receives_ctrl
         terminal.shows("vt220 30 100 w-0")
         assert not terminal.is_as_before
 
+        # At a prompt, readline reads the size and writes it back, which can undo a change.
+        resized = "until [ \"$(stty size)\" = '40 120' ]; do sleep 0.05; done"
+        terminal.type(f"echo $((6*6))!; {resized}; echo $((6*7))!\n")
+        terminal.shows("36!")
         terminal.resize(40, 120)
-        terminal.type(
-            "until [ \"$(stty size)\" = '40 120' ]; do sleep 0.05; done; echo $((6*7))!\n"
-        )
         terminal.shows("42!")
 
         terminal.type("sh -c 'echo $((6*8))!; exec sleep 300'\n")
