@@ -27,7 +27,7 @@ def test_process_provider_does_not_rerun_a_command_after_a_reconciler_restart(tm
 def test_built_in_providers_declare_support_for_http_checks_stop_signals_stop_hooks_and_inputs(
     kind,
 ):
-    options = {"ready.http", "stop_signal", "before_stop", "inputs"}
+    options = {"ready.http", "stop_signal", "before_stop", "inputs", 'require_outputs = "written"'}
     if kind is not DockerProvider:
         options.add("requirements")
 
