@@ -53,8 +53,8 @@ def test_an_interactive_shell_follows_the_size_of_the_terminal_and_receives_ctrl
 
         # At a prompt, readline reads the size and writes it back, which can undo a change.
         resized = "until [ \"$(stty size)\" = '40 120' ]; do sleep 0.05; done"
-        terminal.type(f"echo $((6*6))!; {resized}; echo $((6*7))!\n")
-        terminal.shows("36!")
+        terminal.type(f"echo $((6*6))%; {resized}; echo $((6*7))!\n")
+        terminal.shows("36%")
         terminal.resize(40, 120)
         terminal.shows("42!")
 

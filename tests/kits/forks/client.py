@@ -2,7 +2,7 @@
 
 Imports are most of what a short command costs.  A forked command is still a process of its own,
 with its own pid, folder, variables, open files and exit status.  If anything else about it would
-differ from a new program, such as its user, limits or PYTHONPATH, it is started as usual.
+differ from a new program, such as its user, limits or release, it is started as usual.
 """
 
 import inspect
