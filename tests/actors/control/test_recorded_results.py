@@ -266,7 +266,7 @@ def test_an_earlier_jobs_summary_file_stays_ignored_after_the_outputs_are_copied
     table = connect().results()
     assert (table.numbers, column(table, "note")) == (
         (),
-        ["m.json is older than the job's last start"],
+        ["m.json is older than the job's last start; wrote nothing to m.json"],
     )
 
 

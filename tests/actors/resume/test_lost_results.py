@@ -155,6 +155,8 @@ echo resumed >> {here}/ran; until [ -e {here}/go ]; do sleep 0.1; done'''
     user("up -d")
     folder = find_run(None)
     until(lambda: "resumed" in ran.read_text())
+    [records] = here.glob("outputs/.results/*.jsonl")
+    until(lambda: '"fetch":' in records.read_text(), "the record names the fetched checkpoint")
     user.kill()
     if machine == "is gone":
         (here / "go").touch()
