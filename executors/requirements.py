@@ -150,7 +150,7 @@ def paths_of(path: str) -> tuple[str, ...]:
 
 def with_digest(digest: str, path: str) -> PackedEnvironment | None:
     """Return the files that had this digest, or None if they have changed and are forgotten."""
-    if digest not in _remembered:
+    if path and digest not in _remembered:
         with suppress(UnusableRequirements):
             read(path)
     return _remembered.get(digest)

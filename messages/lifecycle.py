@@ -6,6 +6,7 @@ lives.  Other nodes run one command on each machine.
 
 from collections.abc import Iterable, Iterator
 from datetime import timedelta
+from hashlib import sha256
 from typing import Literal
 
 from msgspec import Struct
@@ -113,6 +114,8 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
     """Whether a job that exits with 0 has failed if it lacks its results.  See `lacking`."""
     max_failures: int | None = None
     """How many of the group's tasks may fail for good before no further one begins."""
+    install: tuple[str, ...] = ()
+    """The packages to install from the node's copy: folders with optional extras, as ".[train]"."""
 
     def __hash__(self) -> int:
         """Hash only `retries`.  The default hash would fail on the dict `inputs`, and existing
@@ -121,17 +124,25 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         return self.retries
 
     @property
+    def environment_digest(self) -> str:
+        """Return a digest of `requirements` and `install`, or "" if the node has neither."""
+        if not self.install:
+            return self.requirements_digest
+        text = ascii((self.requirements_digest, *self.install))
+        return f"own_{sha256(text.encode()).hexdigest()[:16]}"
+
+    @property
     def setup_line(self) -> str:
         """Return the command line of the node's setup, or "" if it has none.
 
-        A node with `requirements` always has a setup, because its environment is built then.
+        A node with an environment always has a setup, because that is built then.
         """
-        return self.setup or ("true" if self.requirements_digest else "")
+        return self.setup or ("true" if self.environment_digest else "")
 
     @property
     def setup_key(self) -> str:
         """Return a text that changes whenever a machine must repeat its setup, or "" for none."""
-        return "\n".join(filter(None, (self.setup_line, self.requirements_digest)))
+        return "\n".join(filter(None, (self.setup_line, self.environment_digest)))
 
     @property
     def time_to_set_up(self) -> timedelta:
@@ -271,6 +282,14 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
 def folder_name(node: str) -> str:
     """Return the name of a node's folder in `outputs_to`, with unsafe characters escaped."""
     return node.replace("%", "%25").replace("/", "%2F").replace("\0", "%00")
+
+
+def folder_and_extras(entry: str) -> tuple[str, list[str]]:
+    """Split an entry of `install`, such as ".[train, test]"."""
+    if not (entry.endswith("]") and "[" in entry):
+        return entry, []
+    folder, _, extras = entry.removesuffix("]").rpartition("[")
+    return folder.rstrip(), extras.replace(",", " ").split()
 
 
 def why_no_output(path: str) -> str | None:

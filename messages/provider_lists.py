@@ -15,7 +15,7 @@ from cluster_reconciler.messages.money import Budget
 LISTED_MAX = 32
 """The most providers in one list.  A shape file is checked once for each."""
 
-_MAY_DIFFER = ("setup", "setup_time", "requirements", "requirements_digest")
+_MAY_DIFFER = ("setup", "setup_time", "requirements", "requirements_digest", "install")
 """The fields of a `Lifecycle` that prepare a machine.  The others are read for the whole job."""
 
 

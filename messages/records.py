@@ -322,7 +322,7 @@ def command_digest(boot: BootSpec, image: str) -> str:
     lifecycle = boot.lifecycle or Lifecycle()
     named = sorted(boot.env.items()), [*boot.env_file], sorted(lifecycle.inputs.items())
     parts = boot.start_swactor_command, [*boot.args], lifecycle.setup, image, named
-    text = ascii(parts) + lifecycle.requirements_digest
+    text = ascii(parts) + lifecycle.environment_digest
     if files := boot.matrix_files:  # The same values mean other work with `files` than without.
         text += ascii((files.variable, bool(files.shards)))
     if lifecycle.row_files:

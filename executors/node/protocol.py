@@ -80,7 +80,24 @@ class Setup(TypedDict):
     seconds: float
 
 
-class Environment(TypedDict):
+class OwnPackage(TypedDict):
+    """One entry of a group's `install`."""
+
+    folder: str
+    """Its path from the node's working folder."""
+    extras: list[str]
+    version: str
+    """The version from Git, for setuptools-scm and its like, or "".  It is in no digest."""
+    is_locked_project: bool
+    """Whether it is the project of the packed `uv.lock`.  That entry comes first."""
+
+
+class _OptionalOfEnvironment(TypedDict, total=False):
+    install: list[OwnPackage]
+    """With this, the digest begins with "own_".  Without `requirements`, the name is ""."""
+
+
+class Environment(_OptionalOfEnvironment):
     """The Python environment of a group's `requirements`.  See `environments/main.py`."""
 
     digest: str

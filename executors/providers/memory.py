@@ -79,6 +79,7 @@ class MemoryProvider:
         "before_stop",
         "inputs",
         "requirements",
+        "install",
         WRITTEN_OPTION,
     )
 

@@ -300,6 +300,15 @@ class GroupKeys(TypedDict, total=False):
             hint='such as requirements = "requirements.txt"',
         ),
     ]
+    install: Annotated[
+        tuple[str, ...] | PathText | Sequence[PathText],
+        Key(
+            "A package in the folder of `copy`, or a list of them, with optional extras.  Each "
+            "node installs its own copy, as with `pip install -e`, over a shared environment.",
+            to="boot.lifecycle.install",
+            hint='such as install = "." or install = ".[train]"',
+        ),
+    ]
     setup: Annotated[
         PathText,
         Key(

@@ -81,7 +81,7 @@ def with_defaults(group: GroupTable, provider: ProviderEntry) -> GroupTable:
     for name in ("setup", "requirements"):
         if name in defaults and not group.of_lifecycle(name):
             short.setdefault(name, defaults[name])
-    has_setup = short.get("setup") or short.get("requirements")
+    has_setup = short.get("setup") or short.get("requirements") or short.get("install")
     if "setup_time" in defaults and has_setup and not group.of_lifecycle("setup_time"):
         short["setup_time"] = defaults["setup_time"]
     if "env" in defaults:
@@ -200,6 +200,7 @@ def lifecycle_of(file: str, group: GroupTable) -> Lifecycle | None:
     has_steps = (
         lifecycle.setup
         or lifecycle.requirements
+        or lifecycle.install
         or lifecycle.time_limit
         or lifecycle.together
         or lifecycle.outputs

@@ -34,6 +34,7 @@ from cluster_reconciler.messages.boot import (
     signal_name,
     time_before_stop,
 )
+from cluster_reconciler.messages.lifecycle import folder_and_extras
 
 JOIN_AFTER = timedelta(seconds=1)
 VERIFY_TIMEOUT = timedelta(seconds=60)
@@ -92,7 +93,7 @@ def node_spec(
     }
     if shell:
         spec["shell"] = shell
-    if boot.lifecycle and boot.lifecycle.requirements:
+    if boot.lifecycle and boot.lifecycle.environment_digest:
         _add_environment(spec, boot.lifecycle)
     if life and life.is_setup:
         spec["is_setup"] = True
@@ -170,7 +171,7 @@ def shell_of(boot: BootSpec) -> list[str]:
 def _add_environment(spec: Spec, lifecycle: Lifecycle) -> None:
     packed = requirements.with_digest(lifecycle.requirements_digest, lifecycle.requirements)
     spec["environment"] = {
-        "digest": lifecycle.requirements_digest,
+        "digest": lifecycle.environment_digest,
         "name": packed.name if packed else os.path.basename(lifecycle.requirements),
         "files": packed.data if packed else "",  # The host may have the environment already.
         "variables": [*packed.variables] if packed else [],
@@ -182,6 +183,17 @@ def _add_environment(spec: Spec, lifecycle: Lifecycle) -> None:
         "may_borrow": True,
         "seconds": lifecycle.time_to_set_up.total_seconds(),
     }
+    if lifecycle.install:
+        has_lock = spec["environment"]["name"] == requirements.PROJECT
+        spec["environment"]["install"] = [
+            {
+                "folder": folder,
+                "extras": extras,
+                "version": "",
+                "is_locked_project": has_lock and folder == ".",
+            }
+            for folder, extras in map(folder_and_extras, lifecycle.install)
+        ]
     if packed:
         spec["secrets"] = sorted({*spec["secrets"], *parts_to_hide(packed.passwords)})
 

@@ -121,6 +121,7 @@ class ProcessProvider:
         "before_stop",
         "inputs",
         "requirements",
+        "install",
         WRITTEN_OPTION,
     )
     links_inputs = True

@@ -159,6 +159,7 @@ class MachinesProvider:
         "before_stop",
         "inputs",
         "requirements",
+        "install",
         WRITTEN_OPTION,
     )
     _account_keys: Callable[[], Sequence[str]] | None = None
