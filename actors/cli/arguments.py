@@ -198,9 +198,8 @@ def make_parser(only: str | None = None) -> Parser:
         made.description, made.epilog = does, f"example: {PROGRAM} {name} {example}"
         return made
 
-    add = verb("init", f"write a first {PROJECT_FILE}", "-- python -m worker").add_argument
-    add("--job", action="store_true", help="write a job with one node, not a service")
-    add("command", nargs=argparse.REMAINDER, metavar="COMMAND", help="what each node runs")
+    example = "--job --host gpu1 -- python train.py"
+    _add_init(verb("init", f"write a first {PROJECT_FILE}", example))
     rent = Parser(add_help=False)
     rent.add_argument("-y", "--yes", action="store_true", help="rent without asking")
     does = "run the services and jobs of a shape file"
@@ -240,6 +239,16 @@ def make_parser(only: str | None = None) -> Parser:
     if only is None:
         parser.list_verbs_by_task()
     return parser
+
+
+def _add_init(parser: Parser) -> None:
+    add = parser.add_argument
+    many = partial(add, action="append", default=[])
+    add("--job", action="store_true", help="write a job with one node, not a service")
+    about = "run on this SSH host, with the project's packages; may be repeated"
+    many("--host", dest="hosts", metavar="HOST", help=about)
+    many("--outputs", metavar="PATH", help="fetch this, which a job must write; may be repeated")
+    add("command", nargs=argparse.REMAINDER, metavar="COMMAND", help="what each node runs")
 
 
 def _add_provider(group: _Group, about: str = "the provider of the groups that name none") -> None:

@@ -1,10 +1,14 @@
 """Waits for a run from another process: until its nodes run, or its jobs have ended."""
 
+import re
+import shlex
 import time
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from math import inf
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.costs import why_out_of_budget
 from cluster_reconciler.actors.control.api.jobs import (
@@ -43,6 +47,7 @@ from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.boot import time_to_get_ready, time_to_verify
 from cluster_reconciler.messages.codes import AT_SCHEDULER, CORDONED, FOR_CAPACITY, Step, WaitKind
 
+_KEPT_CONTAINER = r"-kept-[0-9a-f]{6}$"
 KEPT_NAMED_MAX = 5
 WAIT = timedelta(minutes=10)
 ONCE_TIMEOUT = timedelta(minutes=10)
@@ -144,10 +149,30 @@ def kept_lines(folders: Sequence[str]) -> list[str]:
     """
     if len(folders) > KEPT_NAMED_MAX:
         where = f"{len(folders)} folders: {some(folders, KEPT_NAMED_MAX)}"
-        advice = "copy what you need, then remove them"
+        advice = f"copy what you need{_how_to_copy(folders[0])}, then remove them"
         return [f"outputs that were not fetched are kept in {where}; {advice}"]
-    advice = "copy what you need, then remove it"
-    return [f"outputs that were not fetched are kept in {folder}; {advice}" for folder in folders]
+    return [
+        f"outputs that were not fetched are kept in {folder}; "
+        f"copy what you need{_how_to_copy(folder)}, then remove it"
+        for folder in folders
+    ]
+
+
+def _how_to_copy(folder: str) -> str:
+    """Return a clause with the command that fetches HOST:PATH, or "" if it is on no SSH host."""
+    from cluster_reconciler.executors.providers.remote.transport import host_names  # noqa: PLC0415
+
+    host, _, path = folder.removeprefix("ssh://").partition(":/")
+    if re.search(_KEPT_CONTAINER, host):
+        return ""
+    try:
+        address = host_names.parse_host(host)
+    except ValueError:
+        return ""
+    port = f"-P {address.port} " if address.port else ""
+    source = f"{host_names.host_text(replace(address, port=None))}:/{path}"
+    # Inside the project, the files would count as an edit of its code.
+    return f", as with `scp -r {port}{shlex.quote(source)} ~/`"
 
 
 def _wait_for_jobs(

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.shapes.checks.left_out import notice_on_left_out
 from cluster_reconciler.actors.shapes.checks.matrix import differs_by_task, why_unfilled
 from cluster_reconciler.actors.shapes.checks.overlap import judge_overlap
 from cluster_reconciler.actors.shapes.checks.values import Checked
@@ -26,7 +27,7 @@ from cluster_reconciler.executors.kinds.key import Path, as_text, entries
 from cluster_reconciler.executors.kinds.kind import GroupTable
 from cluster_reconciler.executors.kinds.paths import HOME, base_folder, full_path
 from cluster_reconciler.executors.node.globs import may_match_in
-from cluster_reconciler.executors.text import nearest, quoted, some
+from cluster_reconciler.executors.text import nearest, printable, quoted, some
 from cluster_reconciler.messages import Lifecycle, NodeGroupId
 from cluster_reconciler.messages.conflicts import Conflict, conflicts_in
 from cluster_reconciler.messages.lifecycle import (
@@ -70,6 +71,7 @@ SEARCH_S = 0.5
 _NAMED_MAX = 3
 _NO_FILE = re.compile(r"^[./*]*$")
 _Globs = tuple[str, ...]
+_LeftOut = dict[_Globs, tuple[list[str], list[str]]]
 
 
 def judge_jobs(document: Document, checked: Checked, *, is_whole: bool) -> None:
@@ -502,6 +504,7 @@ def judge_copies(document: Document, checked: Checked, *, starts: bool) -> None:
     """
     copy_keys: dict[str, Path] = {}
     outputs: dict[str, dict[_Globs, Path]] = {}
+    scripts: dict[Path, str] = {}
     fetched_to: set[str] = set()
     inputs: dict[str, set[str]] = {}
     for path, group in checked.groups.items():
@@ -518,6 +521,8 @@ def judge_copies(document: Document, checked: Checked, *, starts: bool) -> None:
             if lifecycle.outputs and not any(map(document.has_fault, written)):
                 globs = lifecycle.outputs_of_all(group.matrix)
                 outputs.setdefault(folder, {}).setdefault(globs, written[0])
+                command = group.short.get("command") or group.boot.start_swactor_command
+                scripts[written[0]] = f"{lifecycle.setup}\n{command}"
     for folder, key_path in copy_keys.items():
         output_keys = outputs.get(folder, {})
         limit = None if starts else SEARCH_S
@@ -530,11 +535,9 @@ def judge_copies(document: Document, checked: Checked, *, starts: bool) -> None:
             remedy = "put the targets into the folder, unless the nodes have them at the same paths"
             named = some([*map(quoted, links)], _NAMED_MAX)
             document.notice(key_path, f"{cause}: {named}; {remedy}")
-        for globs, files in left_out.items():
-            cause = "files that match the outputs are left out of the copy"
-            remedy = "if the command needs them, move them, or name the outputs more narrowly"
-            named = some([*map(quoted, files)], _NAMED_MAX)
-            document.notice(output_keys[globs], f"{cause}: {named}; {remedy}")
+        for globs, (files, folders) in left_out.items():
+            if text := notice_on_left_out(files, folders, scripts[output_keys[globs]]):
+                document.notice(output_keys[globs], printable(text))
 
 
 def _rows_on_nodes(group: GroupTable) -> Rows:
@@ -562,13 +565,13 @@ def _search(
     fetched_to: Sequence[str],
     limit: float | None,
     matched: Sequence[str],
-) -> tuple[list[str], dict[_Globs, list[str]], list[str]]:
+) -> tuple[list[str], _LeftOut, list[str]]:
     """Look for surprises in what would be copied from a source folder to the nodes.
 
     Return three things, or as much of them as was found within `limit` seconds:
 
     - the symlinks that point outside the folder;
-    - for each set of patterns in `outputs`, the files that match it and so are not copied;
+    - for each set of patterns in `outputs`, the files and the folders that it leaves out;
     - warnings about files that the copy includes or skips differently from git.
 
     `fetched_to` names the folders of fetched outputs, and `matched` the files of single tasks.
@@ -578,17 +581,18 @@ def _search(
     from cluster_reconciler.executors.provider import ProviderError  # noqa: PLC0415
 
     links: list[str] = []
-    left_out: dict[_Globs, list[str]] = {}
+    left_out: _LeftOut = {}
     of_git: list[str] = []
 
     def search() -> None:
         with suppress(ProviderError):  # The copy itself reports what cannot be read.
             skipped = [*fetched_to, *matched]
             links.extend(copied_files.links_outside(folder, skipped))
-            files = copied_files.files_in(folder, skipped) if outputs else []
+            paths = copied_files.paths_in(folder, skipped) if outputs else []
             for globs in outputs:
-                if matches := copied_files.matching(files, globs):
-                    left_out[globs] = matches
+                matches = copied_files.matching(paths, globs)
+                folders = {path for path in matches if os.path.isdir(f"{folder}/{path}")}
+                left_out[globs] = [path for path in matches if path not in folders], [*folders]
             of_git.extend(_notices_of(copied_files.differences_from_git(folder, skipped)))
 
     searching = threading.Thread(target=search, name="search of copy", daemon=True)

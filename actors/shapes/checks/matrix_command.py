@@ -1,8 +1,9 @@
-"""Detects commands that would not get the values of their `matrix`.
+"""Detects commands that would not get the values of their `matrix`, or use a variable without one.
 
 This is a heuristic, not a shell parser.  It reports nothing when a command is ambiguous.
 """
 
+import json
 import os
 import re
 from collections.abc import Iterator
@@ -13,22 +14,30 @@ from cluster_reconciler.actors.shapes.syntax.command_words import is_code
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.kinds.kind import GroupTable
-from cluster_reconciler.executors.text import some
+from cluster_reconciler.executors.text import printable, some
 
 _LINE_MAX = 8192
 """A longer command is not checked, because some of the expressions take quadratic time."""
 _PIECE = r"""(?s:\\.|'[^']*+'|"(?>(?:\\.|[^"\\])*)"|[^\s'"\\;|&]++)"""
 """Matches a part of a word that is quoted in one way."""
 _USE = r"\$\{?(\w+)"
+_BEFORE_ASSIGNMENT = (
+    r"(?:^|[\n;&|(){`]|\b(?:then|do|else|if|elif|while|until|export|local|declare|readonly|let)\s)"
+    rf"[\s\\]*+(?:(?:-\w+|\w+=(?>(?:{_PIECE})*))[\s\\]++)*"
+)
+"""Matches where `name=value` sets a variable.  After a program it is an argument, as for Hydra."""
 _SETS_ANY = r"(?:^|[\n;&|({]|\bthen\b|\bdo\b)\s*(?:\.|source|eval)\s"
 
 
 def judge_matrix_command(document: Document, path: Path, group: GroupTable) -> None:
-    """Add notices for variables of the matrix that the command misquotes or misnames."""
+    """Add notices for variables that the command misquotes or misnames."""
     names = {name for row in group.matrix for name in row}
     command = group.short.get("command") or group.boot.start_swactor_command
     shell = group.short.get("shell") or group.boot.shell or "sh"
-    if not names or len(command) > _LINE_MAX or not re.search(r"\b(?:a|ba|da|k|z)?sh\b", shell):
+    has_unknown_rows = group.open_matrix or (*path, "matrix") in document.positions
+    if "$" not in command or (not names and (has_unknown_rows or document.faults)):
+        return
+    if len(command) > _LINE_MAX or not re.search(r"\b(?:a|ba|da|k|z)?sh\b", shell):
         return
     # Quotes mean something else in a here-document, and begin anew in "$(...)".
     plain = re.split(r'<<|"[^"]*\$\([^)]*["\']', command)[0]
@@ -41,7 +50,9 @@ def judge_matrix_command(document: Document, path: Path, group: GroupTable) -> N
     if not re.search(_SETS_ANY, script):
         # The user's own variables may be inherited.
         known = {*names, *given_by_keys(document.file, group), *os.environ}
-        texts += _misnamed(script, names, known, expanded)
+        unused = sorted(names.difference(re.findall(_USE, script)))
+        unset = [*_unset(script, known, unused, expanded)]
+        texts += _misnamed(command, unset, names, unused)
     for text in dict.fromkeys(texts):
         document.caution((*path, "command"), text, LoggedNotice)
 
@@ -63,27 +74,53 @@ def _misquoted(words: list[str], names: set[str], expanded: str) -> Iterator[str
         before = [] if word in "\n;|&" else [*before, word]
 
 
-def _misnamed(script: str, names: set[str], known: set[str], expanded: str) -> Iterator[str]:
-    """Yield a notice for each variable without a value that seems to stand for one of `names`."""
-    unused = sorted(names.difference(re.findall(_USE, script)))
+def _unset(script: str, known: set[str], unused: list[str], expanded: str) -> Iterator[str]:
+    """Yield each use of a variable that has no value, as `$name` or `${name}`."""
     # Names in capitals may come from the machine, and ${name:-default} needs no value.
-    for bare, braced in re.findall(r"(?<!\$)\$(?:([a-z]\w*)|\{([a-z]\w*)\})", expanded):
-        written = bare or braced
-        if written in known or written.endswith("_proxy") or _is_set_by(script, written):
+    for use in re.findall(r"(?<!\$)\$(?:[a-z]\w*|\{[a-z]\w*\})", expanded):
+        name = use.strip("${}")
+        if name in known or name.endswith("_proxy") or _is_set_by(script, name):
             continue
-        if written.lower() in map(str.lower, unused):  # `judge_matrix` reports the letter case.
-            continue
-        cause = f"${written} gets no value from matrix or env"
-        if heads := [name for name in names if bare.startswith(f"{name}_")]:
+        if name.lower() not in map(str.lower, unused):  # `judge_matrix` reports the letter case.
+            yield use
+
+
+def _misnamed(command: str, unset: list[str], names: set[str], unused: list[str]) -> Iterator[str]:
+    """Yield a notice for each use in `unset`, with what it seems to stand for."""
+    for use in dict.fromkeys(unset):
+        name = use.strip("${}")
+        cause = f"${name} gets no value from matrix or env"
+        if heads := [head for head in names if use.startswith(f"${head}_")]:
             head = max(heads, key=len)
-            yield f"{cause}; to add text to ${head}, write ${{{head}}}{bare.removeprefix(head)}"
+            yield f"{cause}; to add text to ${head}, write ${{{head}}}{name.removeprefix(head)}"
         elif unused:
             yield f"{cause}, and the command does not use {some(unused)}; correct the name"
+        else:
+            line = json.dumps(MASK(_keeping(command, unset)), ensure_ascii=False)
+            remedy = f"give it one, or to keep the text, as for Hydra, write command = {line}"
+            yield printable(f"{cause}, so the shell drops it; {remedy}")
+
+
+def _keeping(command: str, uses: list[str]) -> str:
+    """Return the command with these uses of variables quoted, so that they stay text."""
+
+    def escaped(match: re.Match[str]) -> str:
+        return f"\\{match[0]}" if match[0] in uses else match[0]
+
+    def kept(match: re.Match[str]) -> str:
+        piece = match[0]
+        if piece.startswith("'"):
+            return piece
+        if (inner := piece.strip('"')) in uses:
+            return f"'{inner}'"
+        return re.sub(r"\\.|\$\w+|\$\{\w+\}", escaped, piece)
+
+    return re.sub(_PIECE, kept, command)
 
 
 def _is_set_by(script: str, name: str) -> bool:
     ways = (
-        rf"(?<![\w.-]){name}[:+]?=(?![\"']?\$\{{?{name}\b)",
+        rf"{_BEFORE_ASSIGNMENT}{name}[:+]?=(?![\"']?\$\{{?{name}\b)",
         rf"\b(?:for|read|getopts|mapfile|readarray|printf -v)\b[^\n;|&]*\s{name}\b",
         rf"\(\(\s*{name}\b",
     )

@@ -100,9 +100,13 @@ def _advise_on_commands(document: Document, checked: Checked) -> None:
 
     for path, group in checked.groups.items():
         hidden_failures.judge_hidden_failures(document, path, group)
-        if group.matrix:
-            matrix_command.judge_matrix_command(document, path, group)
+        matrix_command.judge_matrix_command(document, path, group)
         launchers.judge_launcher(document, path, group)
+        has_environment = group.of_lifecycle("requirements") or group.of_lifecycle("install")
+        if has_environment and not document.faults:
+            from cluster_reconciler.actors.shapes.checks import other_software  # noqa: PLC0415  # slow
+
+            other_software.judge_other_software(document, checked, path)
     imports.judge_imports(document, checked)
 
 

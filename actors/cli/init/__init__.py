@@ -1,0 +1,1 @@
+"""The subcommand `init`, which writes a first shape file for the project that it finds."""
