@@ -21,6 +21,7 @@ _MODULES = {
     **dict.fromkeys(("apply", "scale", "restart", "stop", "start", "results"), "running.command"),
     **dict.fromkeys(("trace", "replay"), "trace.command"),
     **dict.fromkeys(("doctor", "offers"), "preflight"),
+    "init": "init.command",
     "up": "up.command",
     "cancel": "running.command",
     "gc": "running.gc",

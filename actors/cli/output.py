@@ -124,7 +124,9 @@ def fitted(text: str, stream: TextIO) -> str:
     from textwrap import TextWrapper  # noqa: PLC0415  # slow to import
 
     wrapper = TextWrapper(width, subsequent_indent="    ", break_on_hyphens=False)
-    return "\n".join(map(wrapper.fill, text.split("\n")))
+    # A command with a long path could not be pasted if it had line breaks.
+    lines = (line if "`scp " in line else wrapper.fill(line) for line in text.split("\n"))
+    return "\n".join(lines)
 
 
 def as_json(report: msgspec.Struct) -> str:

@@ -82,8 +82,8 @@ def _obstacles(options: Options) -> list[str]:
 def _choices(options: Options, found: Discovery) -> Iterator[str]:
     """Say what the lines for a host do."""
     yield f"it runs on {some(options.hosts)}, in a copy of this folder without what Git ignores"
-    if found.is_installed_by_file:
-        yield f"requirements: {found.requirements}, which also installs this project"
+    if folders := [*map(quoted, found.installed_by_file)]:
+        yield f"requirements: {found.requirements}, which also installs {some(folders)}"
     elif found.requirements:
         yield f"requirements: {found.requirements}"
     if found.needs_install:
@@ -96,8 +96,8 @@ def _offers(found: Discovery) -> Iterator[str]:
         yield f"`requirements` cannot use {found.requirements} yet: {problem.cause}; {problem.remedy}"
     elif found.requirements:
         yield f"to install {found.requirements} on each host, uncomment the line `requirements`"
-    if found.is_installed_by_file:
-        yield "that also installs this project, so it needs `copy` in place of `workdir`"
+    if found.installed_by_file:
+        yield "that file installs folders, so it needs `copy` in place of `workdir`"
     if found.needs_install:
         yield "to install this project, uncomment `install` and `copy`, and remove `workdir`"
 

@@ -8,8 +8,10 @@ from pathlib import Path
 from msgspec import Struct
 
 from cluster_reconciler.actors.cli.init.package import expects_install, extras_of, is_package
-from cluster_reconciler.actors.shapes.checks.requirements import checked_lines, table_in, text_of
-from cluster_reconciler.executors import requirements
+from cluster_reconciler.actors.shapes.checks.requirements import checked_lines
+from cluster_reconciler.executors.own_packages.declared import table_in, text_of
+from cluster_reconciler.executors.own_packages.entries import all_entries
+from cluster_reconciler.messages.lifecycle import folder_and_extras
 from cluster_reconciler.executors.requirements import (
     CONDA_SUFFIXES,
     LOCK,
@@ -51,8 +53,8 @@ class Discovery(Struct, frozen=True, kw_only=True):
     other_files: tuple[str, ...]
     problems: dict[str, UnusableRequirements]
     needs_install: bool
-    is_installed_by_file: bool
-    """Whether the chosen file installs the project itself, as with `-e .`."""
+    installed_by_file: tuple[str, ...]
+    """The folders that the chosen file installs itself, as with `-e .`."""
     extras: tuple[str, ...]
     inner_packages: tuple[str, ...]
 
@@ -67,8 +69,9 @@ def discover(folder: Path) -> Discovery:
     worst = _Rank.CONDA_VARIANT if can_install else _Rank.OF_A_PART
     suitable = [name for name in files if _rank(name) <= worst]
     chosen, problems = _first_usable(folder, suitable)
-    is_installed = bool(chosen) and _installs_project(folder / chosen)
-    is_complete = is_installed or (chosen == PROJECT and not expects_install(folder))
+    entries = all_entries((), str(folder / chosen), str(folder)) if chosen else ()
+    installed = dict(map(folder_and_extras, entries))
+    is_complete = "." in installed or (chosen == PROJECT and not expects_install(folder))
     if not (chosen or can_install):
         # `up` then refuses with the remedy, instead of running on the host's own packages.
         chosen = next(iter(problems), "")
@@ -77,9 +80,9 @@ def discover(folder: Path) -> Discovery:
         other_files=tuple(name for name in files if name != chosen and name not in problems),
         problems=problems,
         needs_install=can_install and not is_complete,
-        is_installed_by_file=is_installed,
+        installed_by_file=entries,
         extras=tuple(extras_of(folder)) if can_install or chosen == PROJECT else (),
-        inner_packages=_inner_packages(folder),
+        inner_packages=tuple(name for name in _inner_packages(folder) if name not in installed),
     )
 
 
@@ -154,10 +157,6 @@ def _first_usable(folder: Path, names: list[str]) -> tuple[str, dict[str, Unusab
         else:
             return name, problems
     return "", problems
-
-
-def _installs_project(file: Path) -> bool:
-    return False
 
 
 def _inner_packages(folder: Path) -> tuple[str, ...]:

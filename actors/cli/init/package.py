@@ -8,7 +8,7 @@ import warnings
 from contextlib import suppress
 from pathlib import Path
 
-from cluster_reconciler.actors.shapes.checks.requirements import as_module, table_in, text_of
+from cluster_reconciler.executors.own_packages.declared import build_file, normal_name, table_in, text_of
 from cluster_reconciler.executors import gitignore
 from cluster_reconciler.executors.node.globs import is_generated
 from cluster_reconciler.executors.requirements import PROJECT
@@ -25,6 +25,8 @@ _NAMES_ITS_CODE = r"packages|(py|ext)[_-]modules|package[_-]dir|\*\*\w"
 
 def is_package(folder: Path) -> bool:
     """Return whether `pip install -e` should be able to build the folder."""
+    if not build_file(folder):
+        return False
     project = text_of(folder / PROJECT)
     poetry = table_in(project, "tool", "poetry")
     if table_in(project, "tool", "uv").get("package") is False:
@@ -39,7 +41,7 @@ def is_package(folder: Path) -> bool:
         return bool(table_in(project, "tool", "hatch", "build")) or _has_module(folder, name)
     if not backend.startswith("setuptools"):
         return True
-    if name or _setup_script(folder) or (project and "name" in _setup_keys(folder, "metadata")):
+    if name or _setup_script(folder) or "name" in _setup_keys(folder, "metadata"):
         return _setuptools_finds_code(folder, project)
     return False
 
@@ -53,7 +55,7 @@ def expects_install(folder: Path) -> bool:
         table_in(project, "tool", "setuptools"),
         table_in(project, "tool", "uv").get("package"),
         _setup_script(folder),
-        _setup_keys(folder, "metadata"),
+        os.path.isdir(folder / "src"),
     )
     return any(signs)
 
@@ -74,7 +76,7 @@ def extras_of(folder: Path) -> list[str]:
 def _has_module(folder: Path, name: str) -> bool:
     """Return whether the project has code under its own name, where backends look by default."""
     paths = [*folder.glob("*"), *folder.glob("src/*")]
-    return as_module(name) in (path.name.removesuffix(".py").lower() for path in paths)
+    return normal_name(name) in (normal_name(path.name.removesuffix(".py")) for path in paths)
 
 
 def _setuptools_finds_code(folder: Path, project: str) -> bool:

@@ -14,6 +14,7 @@ from cluster_reconciler.actors.shapes.syntax.command_words import is_code
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.kinds.kind import GroupTable
+from cluster_reconciler.executors.redaction.secret_words import line_without_secrets
 from cluster_reconciler.executors.text import printable, some
 
 _LINE_MAX = 8192
@@ -96,7 +97,8 @@ def _misnamed(command: str, unset: list[str], names: set[str], unused: list[str]
         elif unused:
             yield f"{cause}, and the command does not use {some(unused)}; correct the name"
         else:
-            line = json.dumps(MASK(_keeping(command, unset)), ensure_ascii=False)
+            shown = line_without_secrets(_keeping(command, unset), "")
+            line = json.dumps(shown, ensure_ascii=False)
             remedy = f"give it one, or to keep the text, as for Hydra, write command = {line}"
             yield printable(f"{cause}, so the shell drops it; {remedy}")
 

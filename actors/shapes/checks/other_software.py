@@ -5,7 +5,8 @@ import re
 from collections.abc import Iterator
 
 from cluster_reconciler.actors.shapes.checks.jobs import folder_of, key_path_of
-from cluster_reconciler.actors.shapes.checks.requirements import notices_on_command, text_of
+from cluster_reconciler.actors.shapes.checks.requirements import notices_on_command
+from cluster_reconciler.executors.own_packages.declared import text_of
 from cluster_reconciler.actors.shapes.checks.values import Checked
 from cluster_reconciler.actors.shapes.faults import LoggedNotice
 from cluster_reconciler.actors.shapes.schema.group_spec import requirements_of

@@ -1,4 +1,4 @@
-"""What `validate` and `init` say about a project's lists of packages."""
+"""What `validate` says about a project's lists of packages."""
 
 import subprocess
 from pathlib import Path
@@ -149,30 +149,33 @@ def test_an_outdated_lock_is_accepted_as_a_store_in_the_project_has_it():
     assert loading({**PROJECT, "uv.lock": LOCK.replace("==1", "==3")}).faults
 
 
-@pytest.mark.parametrize("options", [[], ["--job"]])
 @pytest.mark.parametrize(
-    ("files", "chosen", "advice"),
+    ("command", "script", "count"),
     [
-        ({"pyproject.toml": "[tool.ruff]", "uv.lock": ""}, "requirements.txt", "uncomment"),
-        (PROJECT, "requirements.txt", "run `uv lock`"),
-        (POETRY, "requirements.txt", "poetry export"),
-        ({**PROJECT, "uv.lock": LOCK}, "pyproject.toml", "requirements.txt instead"),
-        ({"environment.yml": CONDA.format("a")}, "environment.yml", "uncomment"),
-        ({"environment.yaml": CONDA.format("a")}, "environment.yaml", "uncomment"),
-        ({"binder/environment.yml": CONDA.format("a")}, "requirements.txt", "name binder/"),
+        ("bash jobs/run.sh 3", "set -e\nconda activate lab\npython t.py", 1),
+        ("cd jobs && ./run.sh", "source ~/venv/bin/activate", 1),
+        ("jobs/run", "#!/bin/bash\nsource activate lab", 1),
+        ("bash jobs/run.sh", "# first; conda activate lab\npython t.py", 0),
+        ("python t.py", "conda activate lab", 0),
     ],
 )
-def test_init_suggests_the_best_file_that_works(capsys, options, files, chosen, advice):
-    write({**PIP, **files})
-    file = Path("cluster.toml")
+def test_a_named_script_that_activates_another_environment_gets_a_notice(command, script, count):
+    files = {"environment.yml": CONDA.format("a"), "jobs/run.sh": script, "jobs/run": script}
 
-    assert main(["init", *options]) == 0
+    notices = loading(files, command).cautions
 
-    assert advice in capsys.readouterr().err
-    assert "\nrequirements" not in file.read_text()
-    file.write_text(file.read_text().replace("# requirements", "requirements"))
-    [group] = load_shape(file).shape.groups
-    assert Path(group.boot.lifecycle.requirements).name == chosen
+    assert ["another Python" in notice.text for notice in notices] == [True] * count
+
+
+@pytest.mark.parametrize(
+    ("key", "meant"), [("channel", "channels"), ("Channels", "channels"), ("variable", "variables")]
+)
+def test_a_mistyped_section_of_a_conda_file_gets_a_notice(key, meant):
+    text = f"name: a\nprefix: /a\nplatforms: []\n{key}: []\n{CONDA.format('a')}"
+
+    [notice] = loading({"environment.yml": text}).cautions
+
+    assert notice.text == f"its section `{key}:` is ignored; write `{meant}:`"
 
 
 def test_a_long_chain_of_files_is_accepted():

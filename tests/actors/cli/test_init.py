@@ -1,0 +1,199 @@
+"""What `init` chooses for a project, and the notices on the file that it writes."""
+
+import re
+import shlex
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from cluster_reconciler.actors.cli.main import main
+from cluster_reconciler.actors.shapes.shape_file import load
+
+FILE = Path("cluster.toml")
+CONDA = "channels: [conda-forge]\ndependencies:\n- python\n"
+PROJECT = '[project]\nname = "lab"\nversion = "1"\ndependencies = ["tiny==1"]\n'
+HATCH = PROJECT + '[build-system]\nbuild-backend = "hatchling.build"\n'
+POETRY = (
+    '[build-system]\nbuild-backend = "poetry.core.masonry.api"\n'
+    '[tool.poetry]\nname = "lab"\ndependencies.tiny = "^1"\nextras.plots = []\n'
+)
+LOCK = {
+    "uv.lock": 'requires-python = ">=3.9"\n[[package]]\nname = "lab"\nsource = { virtual = "." }\n'
+    '[package.metadata]\nrequires-dist = [{ name = "tiny", specifier = "==1" }]'
+}
+SCRIPT = "import setuptools\nopen('ran', 'w')\nsetuptools.setup(packages=[], extras_require={'gpu': []})"
+SETUP = {"setup.py": SCRIPT}
+CFG = {"setup.cfg": "[metadata]\nname = lab\n[options.extras_require]\nviz = a"}
+TXT = "requirements.txt"
+TOML = "pyproject.toml"
+FLAT = {"lab/__init__.py": "", "configs/a.yaml": ""}
+
+
+@pytest.fixture(autouse=True)
+def _here(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def write(files):
+    for name, text in files.items():
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text(text)
+
+
+def init(line):
+    return main(["init", *shlex.split(line)])
+
+
+def group():
+    return tomllib.loads(FILE.read_text())["groups"]["worker"]
+
+
+def notices(key):
+    return [one.text for one in load(str(FILE), starts=True).cautions if one.path.endswith(key)]
+
+
+@pytest.mark.parametrize(
+    ("files", "requirements", "install", "said"),
+    [
+        ({}, None, None, "found no file"),
+        ({TOML: "[tool.ruff]", "setup.py": "download()"}, None, None, "no package"),
+        ({f"docs/{TXT}": "", "env/pong.yaml": "a: 1"}, None, None, f"may name docs/{TXT}\n"),
+        ({"env/model.yml": CONDA, **SETUP}, "env/model.yml", ".", "env/model.yml"),
+        ({"conda_environment.yaml": CONDA}, "conda_environment.yaml", None, ""),
+        ({"cpu.yml": CONDA, "cuda.yml": CONDA}, "cuda.yml", None, "cpu.yml instead"),
+        ({"environment.yml": CONDA, TXT: ""}, "environment.yml", None, f"{TXT} instead"),
+        ({"binder/environment.yml": CONDA, TXT: ""}, TXT, None, "name binder/"),
+        ({"reqs/atari.txt": "", "reqs/base.txt": ""}, "reqs/base.txt", None, "atari"),
+        ({f"code/{TXT}": "", "code/setup.py": SCRIPT}, f"code/{TXT}", None, "packages in code"),
+        ({f"evaluation/{TXT}": "", **SETUP}, None, ".", "it has gpu"),
+        ({TXT: "-e .[gpu]", **SETUP}, TXT, None, 'also installs ".[gpu]"'),
+        ({"env.yml": f"{CONDA}- pip:\n  - -e .", **SETUP}, "env.yml", None, "also installs"),
+        ({TOML: "", **CFG}, None, ".", "it has viz"),
+        ({TOML: PROJECT, "src/lab.py": "", **FLAT}, None, ".", "install: this project"),
+        ({TOML: PROJECT, "tests/a": "", ".gitignore": "configs/", **FLAT}, None, ".", ""),
+        ({TOML: PROJECT, TXT: "", **FLAT}, TXT, None, "; run `uv lock`"),
+        ({TOML: PROJECT, "main.py": "", **LOCK}, TOML, None, ""),
+        ({TOML: HATCH, TXT: "", **LOCK, **FLAT}, TOML, ".", f"{TXT} instead"),
+        ({TOML: POETRY, **FLAT}, None, ".", "it has plots"),
+        ({TOML: f"{POETRY}package-mode = false", TXT: "", **FLAT}, TXT, None, "; run `poetry ex"),
+    ],
+)
+def test_init_chooses_what_the_project_has_and_says_so(capsys, files, requirements, install, said):
+    write(files)
+
+    assert init("--job --host gpu1 -- python train.py") == 0
+
+    assert said in capsys.readouterr().err
+    assert (group().get("requirements"), group().get("install")) == (requirements, install)
+    assert main(["validate", "--strict"]) == 0
+    assert not Path("ran").exists()
+
+
+@pytest.mark.parametrize("code", [FLAT, {"train.py": "", "model.py": ""}])
+def test_dependencies_that_nothing_can_install_are_refused_until_they_are_locked(capsys, code):
+    write({TOML: PROJECT, **code})
+
+    init("--job --host gpu1")
+
+    said = capsys.readouterr()
+    assert "cannot run yet" in said.out
+    assert "run `uv lock`" in said.err and "install =" not in said.err
+    assert main(["validate"]) == 2
+    write(LOCK)
+    assert main(["validate"]) == 0
+
+
+@pytest.mark.parametrize("kind", ["", "--job"])
+def test_without_a_host_the_same_lines_are_comments(kind):
+    write({TXT: "", **SETUP})
+    init(f"{kind} --host gpu1 --outputs model.pt")
+    assert main(["validate", "--strict"]) == 0
+    remote = tomllib.loads(FILE.read_text())
+    FILE.unlink()
+
+    init(kind)
+
+    assert {*group()} <= {"command", "restart", "workdir", "count", "restart_on", "env"}
+    keys = r"\[providers|(hosts|provider|copy|requirements|install|outputs|require_outputs) ="
+    edited = re.sub(rf"(?m)^# (?={keys})|^workdir.*", "", FILE.read_text())
+    assert tomllib.loads(edited.replace("count = 2", "count = 1")) == remote
+
+
+@pytest.mark.parametrize("hosts", ["", "--host me@a:2222 --host 'gpu[1-2]'"])
+def test_a_job_must_write_all_its_outputs(hosts):
+    init(f"""--job {hosts} --outputs 'a "b"' --outputs 'runs/*.json'""")
+
+    assert group()["outputs"] == ['a "b"', "runs/*.json"]
+    assert group()["require_outputs"] == "written"
+    assert main(["validate", "--strict"]) == 0
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        *(f"--host {host}" for host in ("''", "'a b'", "a:99999", "a:/work", "a --host a")),
+        *(f"--outputs {path}" for path in ("''", "/model", "../model", "$HOME/model", "\udcff")),
+    ],
+)
+def test_a_bad_host_or_output_is_refused_before_anything_is_written(capsys, line):
+    assert init(line) == 2
+
+    assert line.split()[0] in capsys.readouterr().err
+    assert not FILE.exists()
+
+
+def test_on_macos_init_points_to_a_host(capsys, monkeypatch):
+    monkeypatch.setattr(sys, "platform", "darwin")
+
+    assert init("--job") == 0
+
+    assert "init --host HOST" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("matrix", ["", "matrix.n = [1]"])
+@pytest.mark.parametrize(
+    ("typed", "printed"),
+    [
+        ("echo '$n' 'dir=out/${name}'", "1 dir=out/${name}\n"),
+        ("echo '$n' name=a 'dir=${name}/${now:%Y}'", "1 name=a dir=${name}/${now:%Y}\n"),
+        ("""'echo $n "a ${name}" $name'""", "1 a ${name} $name\n"),
+    ],
+)
+def test_a_variable_without_a_value_gets_the_line_that_keeps_its_text(
+    monkeypatch, matrix, typed, printed
+):
+    monkeypatch.setenv("n", "1")
+    init(f"--job -- {typed}")
+    FILE.write_text(FILE.read_text() + matrix)
+
+    [notice] = notices("command")
+    line = notice.partition(", write ")[2]
+    FILE.write_text(re.sub(r"(?m)^command.*", lambda _: line, FILE.read_text()))
+
+    assert subprocess.check_output(["sh", "-c", group()["command"]], text=True) == printed
+    assert not notices("command")
+
+
+@pytest.mark.parametrize(
+    "command", ["a='x y' b=2 && t $b", "export a=1 b=2; t $b", "a=$(t x) b=2 && t $b", "t ${b:=1} $b"]
+)
+def test_a_variable_that_the_command_sets_gets_no_notice(command):
+    main(["init", "--job", command])
+
+    assert not notices("command")
+
+
+@pytest.mark.parametrize("files", [[], ["plots/old.png"], ["plots/.gitkeep", "earlier/log"]])
+def test_a_folder_that_the_outputs_leave_out_gets_the_line_that_makes_it(files):
+    Path("results/plots").mkdir(parents=True)
+    write({f"results/{name}": "" for name in files})
+    init("--job --host gpu1 --outputs results -- train")
+
+    [notice] = notices("outputs")
+
+    assert "`mkdir -p results/plots &&`" in notice
+    FILE.write_text(FILE.read_text().replace('"train"', '"mkdir -p results/plots && train"'))
+    assert "mkdir" not in str(notices("outputs"))
