@@ -237,6 +237,7 @@ def settings_of(
         has_mounts=bool(boot.mounts),
         shards=boot.matrix_files.shards if boot.matrix_files else 0,
         requirements=boot.lifecycle.requirements_digest if boot.lifecycle else "",
+        install=tuple(boot.lifecycle.install) if boot.lifecycle else (),
         pod_template=_template_digest(shape) if shape and shape.image else None,
     )
 

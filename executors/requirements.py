@@ -38,7 +38,12 @@ _PACKAGES = ".whl", ".tar.gz", ".zip"
 _WORD = r"""(?P<path>"[^"]+"|'[^']+'|\S+)"""
 _INCLUDE = re.compile(rf"\s*(?:-[rc]\s*|--(?:requirement|constraint)[\s=]+){_WORD}")
 _FIND_LINKS = lazy_pattern(rf"(?<!\S)(?:-f\s*|--find-links[\s=]+){_WORD}")
-_EDITABLE = lazy_pattern(r"\s*(?:-e|--editable)")
+_EDITABLE = lazy_pattern(r"\s*(?:-e|--editable)[\s=]*")
+_FOLDER = lazy_pattern(
+    r"(?:[\w.-]+\s*(?P<before>\[[^]]*\])?\s*@\s*)?(?P<scheme>file:(?://)?)?"
+    r"(?P<path>(?:(?!\s-)[^\[;#$:])+?)(?:#egg=[\w.-]+)?\s*(?P<after>\[[^]]*\])?"
+)
+"""Matches a folder with its extras, but not with a marker, an option or a variable."""
 _REPOSITORY = lazy_pattern(r"[\s=e](git|hg|svn|bzr)(\+|://)")
 _PACKAGE = re.compile(r"\s*(?:[\w.\[\], -]+@\s*)?(?P<path>[^\s\[;-][^\s\[;]*)")
 _OF_THE_NODE = lazy_pattern(r"[/~]|\$\{|[A-Za-z][\w+.-]*:")
@@ -57,10 +62,7 @@ _YAML = lazy_pattern(r"""(?m)^[ \t]*(- |\{|["']?\w+["']? *:(\s|\[|$))""")
 _CHANNEL_TOKEN = lazy_pattern(r"://[^\s/]+/t/([\w-]+)/")
 _CHANNEL_VARIABLE = lazy_pattern(r"://[^\s/]*@|/t/[^/]+/|\$\{?(\w+)")
 """Matches the login or token of a conda channel, which is skipped, or a variable."""
-OWN_CODE = (
-    'remove it, and send your own code with `copy`; if that is in src/, set env.PYTHONPATH = "src"'
-    ', and if it has entry points, set setup = "pip install -e ."'
-)
+OWN_CODE = 'remove it, and write copy = "." and install = "."'
 
 
 class UnusableRequirements(Exception):
@@ -71,6 +73,15 @@ class UnusableRequirements(Exception):
         self.cause = cause
         self.remedy = remedy
         self.paths = paths
+
+
+class SourceFolder(Struct, frozen=True):
+    """A folder of source code that the files name.  Nodes install it from their copy."""
+
+    entry: str
+    """Its path and extras, as in `install`."""
+    bases: tuple[str, ...]
+    """The folders at which that path may begin, the likeliest first."""
 
 
 class PackedEnvironment(Struct, frozen=True):
@@ -86,6 +97,7 @@ class PackedEnvironment(Struct, frozen=True):
     passwords: tuple[str, ...]
     variables: tuple[str, ...]
     """The variables that the files name, except in the login of a URL."""
+    folders: tuple[SourceFolder, ...] = ()
 
     def __repr__(self) -> str:
         return f"Packed({self.digest})"
@@ -118,7 +130,13 @@ def read(path: str) -> PackedEnvironment:
         name = known.name if known else reader.name
         data = known.data if known else _encoded(reader.files)
         packed = PackedEnvironment(
-            digest, name, (*reader.paths,), data, (*reader.passwords,), variables
+            digest,
+            name,
+            (*reader.paths,),
+            data,
+            (*reader.passwords,),
+            variables,
+            (*reader.folders,),
         )
         remember(packed)
     return packed
@@ -196,6 +214,7 @@ class _Reader:
         self.paths: list[str] = []
         self.passwords: list[str] = []
         self.variables: set[str] = set()
+        self.folders: list[SourceFolder] = []
         self.hash = sha256()
 
     def add_first(self) -> None:
@@ -259,27 +278,55 @@ class _Reader:
         lock = os.path.join(self._folder, LOCK)
         if not os.path.exists(lock):
             self.paths.append(lock)
-            raise UnusableRequirements(
-                f"it has no {LOCK}", "run `uv lock`, or name a requirements.txt"
-            )
+            remedy = 'write install = "." in place of requirements, or run `uv lock`'
+            raise UnusableRequirements(f"it has no {LOCK}", remedy)
         text = self._text(lock)
         self.files[LOCK] = text.encode()
         for name in "uv.toml", ".python-version":
             if os.path.exists(settings := os.path.join(self._folder, name)):
                 self.files[name] = self._text(settings).encode()
-        for kind, place in dict.fromkeys(_sources_in(text)):
-            if place == "." or (kind in {"registry", "path"} and _OF_THE_NODE.match(place)):
-                continue
-            if kind not in {"registry", "path"} or os.path.normpath(place).startswith(".."):
-                cause = f"{LOCK} takes a package from {place}, which nodes do not get"
-                raise UnusableRequirements(cause, "use a wheel inside the project, or an index")
-            self._add_packages(os.path.join(self._folder, place), os.path.normpath(place))
+        sources = [source for source in dict.fromkeys(_sources_in(text)) if source[1] != "."]
+        for kind, place in sources:
+            if kind in {"directory", "editable"}:
+                self.folders.append(SourceFolder(place, (self._folder,)))
+            elif kind != "virtual" and not _OF_THE_NODE.match(place):
+                self._add_locked_packages(place)
+        if self.folders:  # Without any, further files would change a released digest.
+            for _, place in sources:
+                self._add_member(place)
+
+    def _add_locked_packages(self, place: str) -> None:
+        if os.path.normpath(place).startswith(".."):
+            cause = f"{LOCK} takes a package from {place}, which nodes do not get"
+            raise UnusableRequirements(cause, "use a wheel inside the project, or an index")
+        self._add_packages(os.path.join(self._folder, place), os.path.normpath(place))
+
+    def _add_member(self, place: str) -> None:
+        """Add the `pyproject.toml` of a folder inside the project, since uv looks for it."""
+        name = os.path.normpath(os.path.join(place, PROJECT))
+        path = os.path.join(self._folder, name)
+        if not name.startswith(("../", "/")) and os.path.isfile(path):
+            self.files[name] = self._text(path).encode()
+
+    def _without_folder(self, line: str, file: str) -> str:
+        """Note the folder of source code that a line installs, and return the emptied line."""
+        editable = _EDITABLE.match(line)
+        text = line[editable.end() :] if editable else line
+        match = _FOLDER.fullmatch(re.sub("[\"']", "", text).strip())
+        if not match:
+            cause = f"`{line.strip()}` has more than a folder and its extras"
+            raise UnusableRequirements(cause, "remove the rest, or move the folder to `install`")
+        path = unquote(match["path"]) if match["scheme"] else match["path"]
+        if "\0" in path:
+            raise UnusableRequirements(f"{file} has a NUL character", "save it in UTF-8")
+        extras = match["before"] or match["after"] or ""
+        self.folders.append(SourceFolder(path + extras, self._bases(file)))
+        return ""
 
     def _line(self, line: str, file: str) -> str:
         """Add the files and folders that a line names, and return the line with their new paths."""
         if _EDITABLE.match(line) and not _REPOSITORY.search(line):
-            cause = f"`{line.strip()}` would tie the shared environment to one folder"
-            raise UnusableRequirements(cause, OWN_CODE)
+            return self._without_folder(line, file)
         is_of_options = line.lstrip().startswith("-")  # After a package, `-f` begins some value.
         if match := (_INCLUDE if is_of_options else _PACKAGE).match(line):
             return self._with_new_path(line, match, file)
@@ -293,14 +340,12 @@ class _Reader:
         is_path = written.startswith(".") or "/" in written or written.endswith(_PACKAGES)
         is_by_name = match.re is _PACKAGE and (not is_path or "://" in written)
         if match.re is _PACKAGE and self._is_in(re.sub(r"^file:(//)?", "", written)):
-            raise UnusableRequirements(
-                f"`{line.strip()}` installs the project's own folder", OWN_CODE
-            )
+            return self._without_folder(line, file)
         if is_by_name or _OF_THE_NODE.match(written):
             return line
         path = self._find(written, file)
-        if match.re is _PACKAGE and os.path.isdir(path):
-            raise UnusableRequirements(f"`{line.strip()}` installs a folder", OWN_CODE)
+        if match.re is _PACKAGE and not (os.path.isfile(path) or path.endswith(_PACKAGES)):
+            return self._without_folder(line, file)
         name = self._names.get(os.path.realpath(path))
         if name is None:
             number = len(self._names)
@@ -323,10 +368,12 @@ class _Reader:
         own = os.path.realpath(self._top)
         return folder.startswith("/") and own.startswith(f"{os.path.realpath(folder)}/")
 
+    def _bases(self, file: str) -> tuple[str, ...]:
+        """Return where a path in `file` may begin: beside it, beside the first file, or above."""
+        return os.path.dirname(file), self._folder, os.path.dirname(self._folder)
+
     def _find(self, written: str, file: str) -> str:
-        """Look for a path beside the file that names it, beside the first file, and above that."""
-        folders = os.path.dirname(file), self._folder, os.path.dirname(self._folder)
-        paths = [os.path.normpath(os.path.join(folder, written)) for folder in folders]
+        paths = [os.path.normpath(os.path.join(folder, written)) for folder in self._bases(file)]
         return next(filter(os.path.exists, paths), paths[0])
 
     def _add_packages(self, path: str, name: str) -> None:
@@ -382,6 +429,6 @@ def _sources_in(lock: str) -> Iterator[tuple[str, str]]:
             source = tomllib.loads(table)["source"]
         except tomllib.TOMLDecodeError:
             raise UnusableRequirements(f"{LOCK} is damaged", "run `uv lock`") from None
-        for kind in ("registry", "path", "directory", "editable"):
+        for kind in ("registry", "path", "directory", "editable", "virtual"):
             if kind in source:
                 yield kind, str(source[kind])

@@ -441,8 +441,12 @@ class _Present(NamedTuple):
         if files is not None and (files.changed or files.removed or files == FolderDiff()):
             yield CodeChanged(files)
         if _differs(self._command_of(old), now.command):
-            before, after = ((made.settings or Settings()).requirements for made in (old, now))
-            yield CommandChanged(has_new_requirements=before != after)
+            before = old.settings or Settings()
+            after = now.settings or Settings()
+            yield CommandChanged(
+                has_new_requirements=before.requirements != after.requirements,
+                has_new_install=before.install != after.install,
+            )
         elif (tag := self.tags.get(old.provider)) and tag.is_current.get(old.software) is False:
             yield ImageChanged(tag.name)
         if _differs(old.env_file, now.env_file):

@@ -387,6 +387,9 @@ def faults_of_lifecycle(lifecycle: Lifecycle) -> Iterator[str]:
         yield "setup has a NUL character; remove it"
     if bool(lifecycle.requirements) != bool(lifecycle.requirements_digest):
         yield "requirements needs the digest of its files; give the key to Group, which reads them"
+    for entry in lifecycle.install:
+        if not entry or "\0" in entry or entry.startswith("/"):
+            yield f"install cannot have {entry!r}; give a folder of the copy, such as '.'"
     for path in lifecycle.outputs:
         if why := why_no_output(path):
             yield f"outputs cannot have {path!r}: {why}; give a relative path such as 'model.pt'"

@@ -68,6 +68,8 @@ class Settings(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """A digest of the template's variables and volumes, or "" if it has none.  It is None without
     an image, and in the records of older releases.
     """
+    install: tuple[str, ...] = ()
+    """The entries of `install`, which the command's digest covers too."""
 
 
 class EarlierStep(Struct, frozen=True, omit_defaults=True, gc=False):
@@ -317,7 +319,7 @@ def _digest(lines: Iterable[str]) -> str:
 
 def command_digest(boot: BootSpec, image: str) -> str:
     """Return a hash of the settings that affect what a job computes: command, setup, image, env,
-    inputs and requirements.
+    inputs, requirements and install.
     """
     lifecycle = boot.lifecycle or Lifecycle()
     named = sorted(boot.env.items()), [*boot.env_file], sorted(lifecycle.inputs.items())

@@ -37,6 +37,7 @@ class CommandChanged(Struct, frozen=True, gc=False, tag=True):
     """The command has changed, or its setup, requirements, image or variables."""
 
     has_new_requirements: bool = False
+    has_new_install: bool = False
 
 
 class EnvFileChanged(Struct, frozen=True, gc=False, tag=True):

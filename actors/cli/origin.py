@@ -101,7 +101,7 @@ def origin(options: Options, output: Output) -> int:
 def _print_pins(folder: str, software: Software, output: Output) -> int:
     if not software.has_environment:
         cause = f"no packages are recorded for {folder}"
-        advice = "a job records them if it has `requirements`, and installs none while it runs"
+        advice = "a job records them if it has `requirements` or `install`, and adds none itself"
         output.inform_escaped(f"{cause}; {advice}")
         return INVALID
     output.data("\n".join(map(printable, pinned_lines(software))))

@@ -87,6 +87,7 @@ _REFUSED = {
     "matrix": "each call is one job; use map",
     "task_inputs": "pass the data as an argument, or use inputs",
     "row_files": "pass the data as an argument, or use inputs",
+    "install": 'list the dependencies in requirements, and set PYTHONPATH in env to "src" or "."',
     "together": "each call runs on one node",
     "workdir": "each call needs a folder of its own; use copy or inputs, and python",
 }

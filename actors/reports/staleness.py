@@ -62,6 +62,8 @@ def reason_text(reason: Reason | Along) -> str:  # noqa: PLR0912 - one arm for e
             return _have_changed(_paths(files) or ["the code"])
         case CommandChanged(has_new_requirements=True):
             return "the requirements have changed"
+        case CommandChanged(has_new_install=True):
+            return "`install` has changed"
         case CommandChanged():
             return "the command or env has changed"
         case EnvFileChanged():

@@ -33,11 +33,12 @@ from cluster_reconciler.executors.kinds.paths import full_path, is_rooted
 from cluster_reconciler.executors.kinds.plug_in import installed
 from cluster_reconciler.executors.node.trees.listing import Entry, Lister, Tree
 from cluster_reconciler.executors.origins import LIVE
+from cluster_reconciler.executors.own_packages.versions import MIRRORED_VERSIONS, version_in
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.redaction.secret_references import FILE_BYTES_MAX, is_read
 from cluster_reconciler.messages import RunNodeGroupSpec
-from cluster_reconciler.messages.lifecycle import may_name_events
+from cluster_reconciler.messages.lifecycle import folder_and_extras, may_name_events
 
 _ACCOUNT_KEYS = ("ssh_key", "kubeconfig")
 _ACCOUNTS = (".ssh", ".aws", ".kube", ".docker", ".config/vastai", ".vast_api_key", ".netrc")
@@ -57,6 +58,8 @@ class Project(Struct, frozen=True):
     data: frozenset[str]
     """The files and folders that are uploaded in full, without ignore rules."""
     accounts: frozenset[str]
+    packages: frozenset[tuple[str, str]] = frozenset()
+    """Each `copy` with a folder that nodes install from it."""
 
     def trees(self, scratch: str) -> Iterator[tuple[str, Tree]]:
         """Yield (path, file listing) for each file or folder to upload, parents before subfolders.
@@ -85,6 +88,9 @@ class Project(Struct, frozen=True):
             if is_code and name in folders:
                 no_code = [*self.accounts, *secrets, *self.data, *self.run.outputs]
                 _add_what_git_knows(lister, top, paths, no_code, scratch)
+                if own := {at: version_in(top, at) for copy, at in self.packages if copy == top}:
+                    content = msgspec.json.encode(own, order="sorted")
+                    _add_note(lister, f"{name}/{MIRRORED_VERSIONS}", content, scratch)
             yield top, lister.tree
 
     def _code_in(self, top: str) -> list[str]:
@@ -120,9 +126,13 @@ def _add_what_git_knows(
         if commit.is_dirty:
             notes[copied_files.MIRRORED_PATCH] = patch_in(top, commit, no_code)
     for path, content in notes.items():
-        with open(full := f"{scratch}/{os.urandom(8).hex()}", "wb") as file:
-            file.write(content)
-        lister.add(f"{name}/{path}", full, os.stat(full))
+        _add_note(lister, f"{name}/{path}", content, scratch)
+
+
+def _add_note(lister: Lister, path: str, content: bytes, scratch: str) -> None:
+    with open(full := f"{scratch}/{os.urandom(8).hex()}", "wb") as file:
+        file.write(content)
+    lister.add(path, full, os.stat(full))
 
 
 def project_of(loaded: LoadedShape, files: tuple[str, ...], run: Controlled) -> Project:
@@ -190,7 +200,16 @@ def project_of(loaded: LoadedShape, files: tuple[str, ...], run: Controlled) -> 
         plug_ins=tuple(sorted({*plug_ins, *run.plug_ins})),
         clouds=_joined(sorted(clouds), run.clouds),
     )
-    return Project(needs, ours(code), ours(data), frozenset(accounts))
+    return Project(needs, ours(code), ours(data), frozenset(accounts), _packages_of(loaded))
+
+
+def _packages_of(loaded: LoadedShape) -> frozenset[tuple[str, str]]:
+    return frozenset(
+        (group.shape.options.get("copy", ""), folder_and_extras(entry)[0])
+        for group in loaded.shape.on_each_provider()
+        if group.boot.lifecycle
+        for entry in group.boot.lifecycle.install
+    )
 
 
 def _refuse_local_accounts(

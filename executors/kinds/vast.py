@@ -242,15 +242,20 @@ class _Vast(login.CloudKind):
 
 
 def _check_torch(findings: Findings, key_path: Path, group: GroupTable) -> None:
-    if not (file := group.of_lifecycle("requirements")) or findings.has_fault(key_path):
+    written = group.of_lifecycle("requirements")
+    install = group.of_lifecycle("install") or ()
+    if not (written or install) or findings.has_fault(key_path):
         return
-    from cluster_reconciler.executors.providers.vast.pins import pins_in
+    from cluster_reconciler.executors.providers.vast.pins import own_needs, pins_in
     from cluster_reconciler.executors.requirements import UnusableRequirements, read
 
+    file = full_path(findings.file, written) if written else ""
+    own = own_needs(install, file, full_path(findings.file, group.option("copy", {}) or "."))
+    key = "requirements" if file else "install"
     with suppress(UnusableRequirements):  # The check of that key reports it.
-        if pins_in(read(full_path(findings.file, file)), "", {}).has_unpinned_torch:
+        if pins_in(read(file) if file else None, "", {}, own).has_unpinned_torch:
             cause = "torch is not pinned, so it may need a newer CUDA than the host's driver has"
-            findings.notice((*key_path, "requirements"), f"{cause}; pin it, or set min_cuda")
+            findings.notice((*key_path, key), f"{cause}; pin it, or set min_cuda")
 
 
 def _check_reference(findings: Findings, key_path: Path, value: str, mapped: list[str]) -> None:

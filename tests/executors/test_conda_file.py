@@ -58,7 +58,7 @@ def test_an_exported_file_reaches_the_nodes_without_its_name_and_prefix(tmp_path
         ("dependencies: a", "not a list"),
         ("dependencies:\n- pip\n  - a", "line 2, the entry is not a conda package"),
         ("dependencies:\n- python: 3.9", "only `pip` may have a colon"),
-        ("dependencies:\n- pip:\n  - -e .", "`-e .`"),
+        ("dependencies:\n- pip:\n  - -e . --no-deps", "`-e . --no-deps`"),
         ("dependencies: [a]\ndependencies: [b]", "second time"),
         ("dependencies: [a]\npip: [b]", "outside `dependencies`"),
         ("dependencies: [a]\nchannels: [./mine]", "nodes do not get"),

@@ -83,6 +83,8 @@ def _environment(group: GroupTable, command: str) -> str | None:
         return os.path.expanduser(HOME.sub("~/", named[1]))
     if re.search(_OTHER_ENVIRONMENT, command):
         return None
+    if group.of_lifecycle("requirements") or group.of_lifecycle("install"):
+        return None
     search = _variable(group, "PATH") or None
     python = shutil.which("python", path=search) or shutil.which("python3", path=search)
     return python and os.path.dirname(os.path.dirname(python))

@@ -19,6 +19,7 @@ from cluster_reconciler.actors.shapes.faults import LoggedNotice
 from cluster_reconciler.actors.shapes.schema.group_spec import lifecycle_of, requirements_of
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.executors.kinds.key import Path, entries
+from cluster_reconciler.executors.kinds.kind import GroupTable
 from cluster_reconciler.executors.kinds.paths import HOME, full_path
 from cluster_reconciler.executors.node.globs import covers, may_match_in
 from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE, is_controller
@@ -85,7 +86,7 @@ def judge_inputs(document: Document, checked: Checked, *, takes_over: Callable[[
 def judge_requirements(
     document: Document, checked: Checked, *, is_needed: bool, store: str = ""
 ) -> None:
-    """Check that an environment can be built from each group's `requirements`.
+    """Check that an environment can be built from each group's `requirements` and `install`.
 
     Unless `is_needed`, unusable files give a notice.  A takeover needs them: without their digest
     it would restart the running jobs.  `store` is a program's own state file, if that is known.
@@ -94,41 +95,72 @@ def judge_requirements(
         key_path = key_path_of(document, path, "requirements")
         if key_path not in document.positions:
             key_path = ("providers", group.provider, "requirements")
-        if document.has_fault(key_path) or not (file := requirements_of(document.file, group)):
-            continue
-        from cluster_reconciler.actors.shapes.checks import requirements as checks
-        from cluster_reconciler.executors import requirements
-
-        if checked.providers[group.provider].kind == "docker":
+        file = "" if document.has_fault(key_path) else requirements_of(document.file, group)
+        if file and checked.providers[group.provider].kind == "docker":
             remedy = "install the packages in the image or in `setup`, and remove requirements"
             document.conflict(key_path, "on Docker the image is the environment", remedy)
             continue
-        setup = group.of_lifecycle("setup") or ""
-        command = group.short.get("command") or group.boot.start_swactor_command
-        if requirements.installs_packages(setup):
-            text = "setup installs packages, so each node builds an environment of its own"
-            remedy = "to share one, list them in this file, and send your own code with `copy`"
-            document.caution(key_path, f"{text}; {remedy}", LoggedNotice)
-        elif requirements.installs_packages(command):
-            text = "the command installs packages into the environment, which other jobs use too"
-            remedy = "list them in this file, or install them in `setup`"
-            document.caution(key_path, f"{text}; {remedy}", LoggedNotice)
-        variables = {*group.boot.env, *group.short.get("env", {})}
-        try:
-            lines = checks.checked_lines(file, variables)
-        except requirements.UnusableRequirements as unusable:
-            cause, remedy = printable(unusable.cause), unusable.remedy
-            if is_needed and not _may_be_in_use(file, checked, store):
-                document.conflict(key_path, cause, remedy)
-            else:
-                document.caution(key_path, f"{cause}; {remedy}", LoggedNotice)
+        if file:
+            _judge_commands(document, group, key_path)
+            if refusal := _judge_file(document, checked, path, key_path):
+                if is_needed and not _may_be_in_use(file, checked, store):
+                    document.conflict(key_path, *refusal)
+                else:
+                    document.caution(key_path, "; ".join(refusal), LoggedNotice)
+        elif any(group.of_lifecycle("install") or ()):
+            _judge_commands(document, group, key_path_of(document, path, "install"))
+        elif not _copies_a_package(document, checked, path):
             continue
-        folder = folder_of("copy", checked, path)[1] or folder_of("workdir", checked, path)[1]
-        notices = [*checks.notices_on_lines(lines, folder and full_path(document.file, folder))]
-        notices += checks.notices_on_command(f"{setup}\n{command}")
-        notices += checks.notices_on_lock(file, variables)
-        for text in notices:
-            document.caution(key_path, printable(text), LoggedNotice)
+        from cluster_reconciler.actors.shapes.checks.install import judge_install
+
+        judge_install(document, checked, path, key_path, is_needed=is_needed)
+
+
+def _copies_a_package(document: Document, checked: Checked, path: Path) -> bool:
+    copy = folder_of("copy", checked, path)[1]
+    names = ("pyproject.toml", "setup.py", "setup.cfg") if copy else ()
+    return any(os.path.exists(full_path(document.file, f"{copy}/{name}")) for name in names)
+
+
+def _judge_commands(document: Document, group: GroupTable, key_path: Path) -> None:
+    """Add a notice if the group's setup or command changes its environment, or leaves it."""
+    from cluster_reconciler.actors.shapes.checks import requirements as checks
+    from cluster_reconciler.executors import requirements
+
+    setup = group.of_lifecycle("setup") or ""
+    command = group.short.get("command") or group.boot.start_swactor_command
+    if requirements.installs_packages(setup):
+        text = "setup installs packages, so each node builds an environment of its own"
+        remedy = "to share one, list them in `requirements`, and your own package in `install`"
+        document.caution(key_path, f"{text}; {remedy}", LoggedNotice)
+    elif requirements.installs_packages(command):
+        text = "the command installs packages into the environment, which other jobs use too"
+        remedy = "list them in `requirements` or `install`, or install them in `setup`"
+        document.caution(key_path, f"{text}; {remedy}", LoggedNotice)
+    for text in checks.notices_on_command(f"{setup}\n{command}"):
+        document.caution(key_path, printable(text), LoggedNotice)
+
+
+def _judge_file(
+    document: Document, checked: Checked, path: Path, key_path: Path
+) -> tuple[str, str] | None:
+    """Add the notices on the group's `requirements`, or return a refusal's cause and remedy."""
+    from cluster_reconciler.actors.shapes.checks import requirements as checks
+    from cluster_reconciler.executors import requirements
+
+    group = checked.groups[path]
+    file = requirements_of(document.file, group)
+    variables = {*group.boot.env, *group.short.get("env", {})}
+    try:
+        lines = checks.checked_lines(file, variables)
+    except requirements.UnusableRequirements as unusable:
+        return printable(unusable.cause), unusable.remedy
+    folder = folder_of("copy", checked, path)[1] or folder_of("workdir", checked, path)[1]
+    notices = [*checks.notices_on_lines(lines, folder and full_path(document.file, folder))]
+    notices += checks.notices_on_lock(file, variables)
+    for text in notices:
+        document.caution(key_path, printable(text), LoggedNotice)
+    return None
 
 
 def _may_be_in_use(file: str, checked: Checked, store: str) -> bool:

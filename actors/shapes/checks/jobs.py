@@ -452,7 +452,7 @@ def _ineffective_keys(
         how = "is never tried again" if restart == "never" else "restarts without a limit"
         cause = f'with restart = "{restart}" the command {how}'
         yield "retries", cause, 'write restart = "on-failure", or remove retries'
-    has_setup = group.of_lifecycle("setup") or group.of_lifecycle("requirements")
+    has_setup = any(map(group.of_lifecycle, ("setup", "requirements", "install")))
     is_idle = group.of_lifecycle("setup_time") and not has_setup
     if is_idle and is_written("setup_time") and not document.was_tried("setup", path):
         yield "setup_time", "this group has no setup", "add one, or remove setup_time"

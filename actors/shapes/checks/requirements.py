@@ -14,6 +14,7 @@ from typing import Any
 from urllib.parse import unquote
 
 from cluster_reconciler.executors import requirements
+from cluster_reconciler.executors.own_packages import entries
 from cluster_reconciler.executors.providers import extras
 from cluster_reconciler.executors.requirements import LOCK, OWN_CODE, PROJECT, UnusableRequirements
 from cluster_reconciler.executors.text import some
@@ -30,7 +31,13 @@ _EXPORT_POETRY = (
     "run `poetry export --without-hashes -o requirements.txt`, which needs poetry-plugin-export, "
     "and name that file"
 )
-_INSTEAD_OF = {LOCK: f"name the {PROJECT} beside it", "poetry.lock": _EXPORT_POETRY}
+_USE_INSTALL = 'write install = "." in place of requirements'
+_INSTEAD_OF = {
+    LOCK: f"name the {PROJECT} beside it",
+    "poetry.lock": _EXPORT_POETRY,
+    "setup.py": _USE_INSTALL,
+    "setup.cfg": _USE_INSTALL,
+}
 _NO_SOURCES = "UV_NO_SOURCES"
 _GIT_URL = r"\bgit\+\w+://[^/\s]*(?P<path>/[^\s@#?;]+)(@(?P<revision>[^\s#?;]+))?"
 _PINNED = r"[0-9a-fA-F]{7,64}|v?\d+\.\d+\.\d+|\$\{\w+\}"
@@ -69,7 +76,7 @@ def _check_project(path: Path, variables: Container[str]) -> None:
     has_packages = _table(project, "project").get("dependencies") or lock.count("[[package]]") > 1
     if of_poetry and not has_packages:
         cause = "its dependencies are in [tool.poetry], which uv does not read"
-        raise UnusableRequirements(cause, _EXPORT_POETRY)
+        raise UnusableRequirements(cause, f"{_USE_INSTALL}, or {_EXPORT_POETRY}")
     if names := _outdated_packages(path, variables):
         cause = f"{LOCK} is outdated: it does not meet {PROJECT} in {some([*names], 3)}"
         remedy = "run `uv lock`"
@@ -88,7 +95,12 @@ def _outdated_packages(project: Path, variables: Container[str]) -> tuple[str, .
 
     settings = _table(_text(project.with_name("uv.toml")))
     no_sources = _NO_SOURCES in variables or bool(settings.get("no-sources"))
-    return outdated_packages(_text(project), _text(project.with_name(LOCK)), no_sources=no_sources)
+    texts = _text(project), _text(project.with_name(LOCK))
+    for folder in entries.source_folders(str(project)):
+        member = folder.entry, _text(project.parent / folder.entry / PROJECT)
+        if names := outdated_packages(*texts, no_sources=True, member=member):
+            return tuple(f"{name} (of {folder.entry})" for name in names)
+    return outdated_packages(*texts, no_sources=no_sources)
 
 
 def notices_on_lock(file: str, variables: Container[str]) -> Iterator[str]:
@@ -125,7 +137,7 @@ def notices_on_command(command: str) -> Iterator[str]:
     """Yield a notice if a shell command plainly switches to another Python."""
     if match := re.search(_OTHER_PYTHON, command):
         yield (
-            f"`{match[1]}` puts another Python's packages before those of this file; remove it, "
+            f"`{match[1]}` puts another Python's packages before the environment's; remove it, "
             "and if you need that Python, set env.CLUSTER_RECONCILER_PYTHON to its full path"
         )
 

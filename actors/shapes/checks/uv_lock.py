@@ -28,7 +28,6 @@ _PLATFORMS = (
 )
 _READ_OTHERWISE = r'version ((not )?in |\S+ "[\d.]+[a-z])'
 """Matches a marker with a list of versions or a pre-release, for which uv has rules of its own."""
-_OWN_ENTRY = r'(?m)^source = \{ (editable|virtual) = "\." \}'
 
 
 class _Installed(NamedTuple):
@@ -41,18 +40,29 @@ class _Installed(NamedTuple):
 
 @lru_cache(maxsize=4)
 def outdated_packages(
-    project_text: str, lock_text: str, *, no_sources: bool = False
+    project_text: str,
+    lock_text: str,
+    *,
+    no_sources: bool = False,
+    member: tuple[str, str] | None = None,
 ) -> tuple[str, ...] | None:
     """Return the packages whose requirements have changed, and which the lock does not meet.
 
     Return None if one of the files is not understood, or if a difference may have another cause.
     `no_sources` is that setting of uv, if it comes from outside the project's file.
+    `member` is the folder and `pyproject.toml` of a local package to compare instead.
     """
     head, *entries = lock_text.split("\n[[package]]")  # Parsing all would take a second.
-    own_entry = next((entry for entry in entries if re.search(_OWN_ENTRY, entry)), "")
+    place = re.escape(member[0] if member else ".")
+    own_source = rf'(?m)^source = \{{ (editable|virtual|directory) = "{place}" \}}'
+    own_entry = next((entry for entry in entries if re.search(own_source, entry)), "")
     try:
         project = tomllib.loads(project_text)
         lock = tomllib.loads(f"{head}\n[package]{own_entry}")
+        if member:
+            project = _as_member(tomllib.loads(member[1]), project)
+            lock["package"].get("metadata", {}).pop("requires-dev", None)
+            lock.get("manifest", {}).pop("dependency-groups", None)
         settings = project.get("tool", {}).get("uv", {})
         if no_sources:
             settings["no-sources"] = True
@@ -65,6 +75,16 @@ def outdated_packages(
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
         return None  # uv accepts more than the standards do, and reports what it cannot read.
     return tuple(sorted(names))
+
+
+def _as_member(member: _Table, root: _Table) -> _Table:
+    """Return a member with the settings that it inherits, and without its unused groups."""
+    tools = member.get("tool", {})
+    own = tools.get("uv", {})
+    settings = {**root.get("tool", {}).get("uv", {}), "dev-dependencies": [], "default-groups": []}
+    settings["sources"] = settings.get("sources", {}) | own.get("sources", {})
+    settings["index"] = settings.get("index", []) + own.get("index", [])
+    return {"project": member["project"], "tool": {**tools, "uv": settings}}
 
 
 def _all_differences(project: _Table, lock: _Table, settings: _Table) -> set[str]:

@@ -255,8 +255,8 @@ class GroupKeys(TypedDict, total=False):
         Key(
             "Where the command starts again.  On the same machine, its files stay.  Default: "
             '"same-machine" for a job, on a built-in cloud or scheduler, and with `setup`, '
-            "`requirements`, `time_limit`, `together`, `inputs`, `outputs` or `after`; else "
-            '"new-machine", as also for a gang with `checkpoints`.',
+            "`requirements`, `install`, `time_limit`, `together`, `inputs`, `outputs` or `after`; "
+            'else "new-machine", as also for a gang with `checkpoints`.',
             choices=get_args(RestartOn),
             to="boot.lifecycle.restart_on",
         ),
@@ -301,7 +301,7 @@ class GroupKeys(TypedDict, total=False):
         ),
     ]
     install: Annotated[
-        tuple[str, ...] | PathText | Sequence[PathText],
+        Texts | str | PathText,
         Key(
             "A package in the folder of `copy`, or a list of them, with optional extras.  Each "
             "node installs its own copy, as with `pip install -e`, over a shared environment.",
@@ -319,7 +319,7 @@ class GroupKeys(TypedDict, total=False):
     setup_time: Annotated[
         Duration | None,
         Key(
-            "The time limit of `setup` and of building `requirements`.  Default: 1h.",
+            "The time limit of `setup`, with `requirements` and `install`.  Default: 1h.",
             to="boot.lifecycle.setup_time",
             replaces=False,
             expected=partial(expected_time, "setup_time"),

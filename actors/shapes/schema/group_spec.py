@@ -141,10 +141,8 @@ def spec_of(
     if names:
         names.update(spec.shape.options.get(ENABLE, "").split())
         spec = _with(spec, ("shape", "options", ENABLE), " ".join(sorted(names)))
-    if lifecycle and lifecycle.requirements:
-        from cluster_reconciler.executors.requirements import digest_of  # noqa: PLC0415  # slow
-
-        lifecycle = replace(lifecycle, requirements_digest=digest_of(lifecycle.requirements))
+    if lifecycle and (lifecycle.requirements or lifecycle.install):
+        lifecycle = _with_files_read(lifecycle, full_path(file, spec.shape.options.get(COPY, ".")))
     boot, join = spec.boot, spec.swarm_join
     # Without verify lines the limit means nothing, so writing it must replace no node.
     verify_time = (boot.verify_time or VERIFY_TIME) if boot.verify_commands else None
@@ -158,6 +156,16 @@ def spec_of(
         after=tuple(dict.fromkeys(spec.after)),
         swarm_join=replace(join, join_token_ref=full_reference(file, join.join_token_ref)),
     )
+
+
+def _with_files_read(lifecycle: Lifecycle, copy: str) -> Lifecycle:
+    """Fill in the digest of `requirements`, and add the folders that they name to `install`."""
+    from cluster_reconciler.executors.own_packages.entries import all_entries  # noqa: PLC0415  # slow
+    from cluster_reconciler.executors.requirements import digest_of  # noqa: PLC0415
+
+    file = lifecycle.requirements
+    install = all_entries(lifecycle.install, file, copy)
+    return replace(lifecycle, requirements_digest=file and digest_of(file), install=install)
 
 
 def _kind_keys(group: GroupTable, provider: ProviderEntry) -> Keys:
@@ -188,6 +196,7 @@ def lifecycle_of(file: str, group: GroupTable) -> Lifecycle | None:
     if not (given or long or group.after or stays):
         return None
     lifecycle = replace(long or Lifecycle(), **{k: v for k, v in given.items() if v not in EMPTY})
+    lifecycle = replace(lifecycle, install=tuple(filter(None, map(str.strip, lifecycle.install))))
     if more := [glob for glob in lifecycle.checkpoints if glob not in lifecycle.outputs]:
         lifecycle = replace(lifecycle, outputs=(*lifecycle.outputs, *more))
     if lifecycle.summary and lifecycle.summary not in lifecycle.outputs:

@@ -13,7 +13,7 @@ from hashlib import sha256
 
 from cluster_reconciler.executors import requirements
 from cluster_reconciler.executors.durations import parse_text
-from cluster_reconciler.executors.node.protocol import Life, Ready, Spec
+from cluster_reconciler.executors.node.protocol import Life, OwnPackage, Ready, Spec
 from cluster_reconciler.executors.provider import BootstrapContext, ProviderError
 from cluster_reconciler.executors.providers.common.keeper_program import environment_program
 from cluster_reconciler.executors.providers.digest import life_digest, recipe_digest
@@ -95,6 +95,8 @@ def node_spec(
         spec["shell"] = shell
     if boot.lifecycle and boot.lifecycle.environment_digest:
         _add_environment(spec, boot.lifecycle)
+        if boot.lifecycle.install:
+            spec["environment"]["install"] = _own_packages(boot.lifecycle, life or LifeSpec(0))
     if life and life.is_setup:
         spec["is_setup"] = True
     else:
@@ -183,19 +185,26 @@ def _add_environment(spec: Spec, lifecycle: Lifecycle) -> None:
         "may_borrow": True,
         "seconds": lifecycle.time_to_set_up.total_seconds(),
     }
-    if lifecycle.install:
-        has_lock = spec["environment"]["name"] == requirements.PROJECT
-        spec["environment"]["install"] = [
-            {
-                "folder": folder,
-                "extras": extras,
-                "version": "",
-                "is_locked_project": has_lock and folder == ".",
-            }
-            for folder, extras in map(folder_and_extras, lifecycle.install)
-        ]
     if packed:
         spec["secrets"] = sorted({*spec["secrets"], *parts_to_hide(packed.passwords)})
+
+
+def _own_packages(lifecycle: Lifecycle, life: LifeSpec) -> list[OwnPackage]:
+    from cluster_reconciler.executors.own_packages import entries, versions  # noqa: PLC0415  # slow
+
+    packages = []
+    for entry in lifecycle.install:
+        folder, extras = folder_and_extras(entry)
+        package: OwnPackage = {
+            "folder": folder,
+            "extras": extras,
+            "version": versions.version_for(life.code, life.copy, folder),
+            "is_locked_project": entries.is_locked_project(
+                entry, lifecycle.requirements, life.copy
+            ),
+        }
+        packages.append(package)
+    return packages
 
 
 def _is_installer_setting(variable: str) -> bool:

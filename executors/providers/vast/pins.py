@@ -2,10 +2,10 @@
 
 import base64
 import re
-import tomllib
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache
+from pathlib import Path
 from urllib.parse import unquote
 
 import msgspec
@@ -13,8 +13,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.executors import requirements
+from cluster_reconciler.executors.own_packages import locked
+from cluster_reconciler.executors.own_packages.declared import dependencies_of
+from cluster_reconciler.executors.own_packages.entries import is_locked_project
 from cluster_reconciler.executors.providers.vast import cuda
 from cluster_reconciler.messages import BootSpec, DesiredNodeShape
+from cluster_reconciler.messages.lifecycle import folder_and_extras
 
 _INDEX_VARIABLE = re.compile(r"(PIP|UV)_\w*(INDEX|INDEX_URL|FIND_LINKS)")
 _INDEX = re.compile(r"/(cu\d{3}|cpu|xpu|rocm[\d.]+)(?:/torch\w*(?:\.html)?)?/?(?![^\s\"'])")
@@ -37,31 +41,58 @@ class Pins(Struct, frozen=True):
     has_unpinned_torch: bool = False
 
 
+class OwnNeeds(Struct, frozen=True):
+    """Holds what `install` is known to add to the files of `requirements`."""
+
+    lines: tuple[str, ...] = ()
+    locked_extras: tuple[str, ...] = ()
+
+
+def own_needs(install: tuple[str, ...], file: str, copy: str) -> OwnNeeds:
+    """Return what these packages in `copy` need.  `file` is the path of `requirements`, or ""."""
+    lines: list[str] = []
+    for entry in install:
+        folder, extras = folder_and_extras(entry)
+        if is_locked_project(entry, file, copy):
+            return OwnNeeds(locked_extras=tuple(extras))
+        lines += dependencies_of(Path(copy, folder), extras)
+    return OwnNeeds(tuple(lines))
+
+
 def shape_to_rent(shape: DesiredNodeShape, boot: BootSpec) -> DesiredNodeShape:
     """Return the shape with the CUDA releases of `requirements` among its options.
 
     The result serves only to choose an offer.  In a spec it would change the machine's digest.
     """
     job = boot.lifecycle
-    if job is None or not job.requirements:
+    if job is None or not job.environment_digest:
         return shape
     packed = requirements.with_digest(job.requirements_digest, job.requirements)
-    if packed is None:  # The node's setup reports that.
+    if job.requirements and packed is None:  # The node's setup reports that.
         return shape
-    pins = pins_in(packed, shape.image, boot.env)
+    own = own_needs(job.install, job.requirements, shape.options.get("copy", ""))
+    pins = pins_in(packed, shape.image, boot.env, own)
     needs = {"pinned_cuda": str(pins.highest), "pinned_torch_cuda": str(pins.of_torch)}
     return replace(shape, options=shape.options | needs)
 
 
-def pins_in(packed: requirements.PackedEnvironment, image: str, env: Mapping[str, str]) -> Pins:
+def pins_in(
+    packed: requirements.PackedEnvironment | None,
+    image: str,
+    env: Mapping[str, str],
+    own: OwnNeeds | None = None,
+) -> Pins:
     """Return what the files need if they are installed in this image, with these variables."""
     indexes = " ".join(value for name, value in env.items() if _INDEX_VARIABLE.fullmatch(name))
-    return _pins(packed, image, indexes)
+    return _pins(packed, image, indexes, own or OwnNeeds())
 
 
 @lru_cache(maxsize=8)  # Every node asks, each time that it looks for an offer.
-def _pins(packed: requirements.PackedEnvironment, image: str, indexes: str) -> Pins:
-    lines = [*_lines(packed)]
+def _pins(
+    packed: requirements.PackedEnvironment | None, image: str, indexes: str, own: OwnNeeds
+) -> Pins:
+    lines = [*_lines(packed, own.locked_extras)] if packed else []
+    lines += _for_linux(own.lines)
     options = (line for line in lines if line.startswith("-"))
     builds = _INDEX.findall(" ".join([indexes, *options]))
     packages = [*filter(None, map(_PACKAGE.match, lines))]
@@ -70,7 +101,8 @@ def _pins(packed: requirements.PackedEnvironment, image: str, indexes: str) -> P
 
     # Beside a build such as `+cu126`, a lock has the plain version only for macOS.
     torches = [pin for pin in torches if pin["build"]] or torches
-    may_borrow = cuda.is_pytorch(image) and not packed.name.endswith(requirements.CONDA_SUFFIXES)
+    is_conda = packed and packed.name.endswith(requirements.CONDA_SUFFIXES)
+    may_borrow = cuda.is_pytorch(image) and not is_conda
     if may_borrow and any(f":{pin['version']}-" in image and not pin["build"] for pin in torches):
         # The image's own build is used, whatever libraries were listed for the one on PyPI.
         torches = []
@@ -83,47 +115,29 @@ def _pins(packed: requirements.PackedEnvironment, image: str, indexes: str) -> P
     return Pins(max(releases), of_torch, is_unpinned)
 
 
-def _lines(packed: requirements.PackedEnvironment) -> Iterator[str]:
+def _lines(packed: requirements.PackedEnvironment, extras: tuple[str, ...]) -> Iterator[str]:
     """Yield the requirements that may apply on Linux, in lower case and without markers."""
     data = zlib.decompress(base64.b64decode(packed.data))
     files = msgspec.json.decode(data, type=dict[str, bytes])
     if lock := files.get(requirements.LOCK):
         try:
-            versions = _installed(files[requirements.PROJECT].decode(), lock.decode())
-        except (ValueError, LookupError, TypeError, AttributeError):
+            project = files[requirements.PROJECT].decode()
+            packages = locked.needed(project, lock.decode(), {".": extras})
+            versions = [(one["name"], one.get("version", "")) for one in packages]
+        except locked.NOT_UNDERSTOOD:
             versions = _LOCKED.findall(lock.decode())
         yield from (f"{name}=={version}" for name, version in versions)
         return
     for name, content in files.items():
-        if "/" in name:  # It is a local package.
-            continue
-        for line in content.decode().lower().splitlines():
-            requirement, _, marker = line.partition(";")
-            if not _OTHER_SYSTEM.match(marker):
-                yield unquote(requirement.strip())
+        if "/" not in name:  # The others are local packages.
+            yield from _for_linux(content.decode().splitlines())
 
 
-def _installed(project: str, lock: str) -> list[tuple[str, str]]:
-    """Return the names and versions in a lock, without those of unused extras and groups."""
-    without_wheels = re.sub(r"(?m)^ +\{ url = .*", "", lock)  # Parsing all would take a second.
-    packages = tomllib.loads(without_wheels)["package"]
-    [own] = (one for one in packages if "." in one["source"].values())
-    chosen = tomllib.loads(project).get("tool", {}).get("uv", {}).get("default-groups", ["dev"])
-    groups = own.get("dev-dependencies", {})
-    needs = [*own.get("dependencies", [])]
-    for group in groups if chosen == "all" else chosen:
-        needs += groups.get(re.sub(r"[-_.]+", "-", group).lower(), [])
-    reached: set[tuple[str, str, str]] = set()
-    for need in needs:
-        for package in (one for one in packages if one["name"] == need["name"]):
-            version = package.get("version", "")
-            lists = {"": package.get("dependencies"), **package.get("optional-dependencies", {})}
-            for extra in ("", *need.get("extra", ())):
-                part = need["name"], version, extra
-                if need.get("version", version) == version and part not in reached:
-                    reached.add(part)
-                    needs += lists.get(extra) or []
-    return sorted({(name, version) for name, version, _ in reached})
+def _for_linux(lines: Iterable[str]) -> Iterator[str]:
+    for line in lines:
+        requirement, _, marker = line.lower().partition(";")
+        if not _OTHER_SYSTEM.match(marker):
+            yield unquote(requirement.strip())
 
 
 def _release_of_torch(pin: re.Match[str], builds: list[str]) -> float:

@@ -54,10 +54,9 @@ def test_relative_paths_are_sent_along_and_others_are_left_to_the_host(project):
 @pytest.mark.parametrize(
     ("line", "advice"),
     [
-        ("-e .", 'with `copy`; if that is in src/, set env.PYTHONPATH = "src"'),
-        ("-e file:///srv/me/project", "send your own code with `copy`"),
-        ("mine @ file://{project}", "send your own code with `copy`"),
-        (".[train]", "send your own code with `copy`"),
+        ("-e .", 'add copy = "."'),
+        ("mine @ file://{project}", 'add copy = "."'),
+        (".[train]", 'add copy = "."'),
         ("-r absent.txt", "absent.txt cannot be read"),
         ("-r wheels", "is no file"),
         ("./large.whl", "give --find-links their absolute path"),
@@ -72,12 +71,12 @@ def test_a_file_from_which_no_shared_environment_can_be_built_is_refused(project
         group()
 
 
-def test_a_project_needs_a_lock_without_local_folders(project):
+def test_a_project_needs_a_lock_without_wheels_from_outside(project):
     (project / "pyproject.toml").touch()
-    with pytest.raises(ShapeFileError, match="run `uv lock`"):
+    with pytest.raises(ShapeFileError, match=r'write install = "\." .* or run `uv lock`'):
         group("pyproject.toml")
 
-    (project / "uv.lock").write_text('source = { editable = "../lib" }\n')
+    (project / "uv.lock").write_text('source = { path = "../lib.whl" }\n')
     with pytest.raises(ShapeFileError, match=r"takes a package from \.\./lib"):
         group("pyproject.toml")
 

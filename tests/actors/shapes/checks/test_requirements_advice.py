@@ -51,7 +51,7 @@ def loading(files, command="true"):
 @pytest.mark.parametrize(
     ("line", "advice"),
     [
-        ("-e git+https://h/x.git@0123abc#egg=My_Lab", 'setup = "pip install -e ."'),
+        ("-e git+https://h/x.git@0123abc#egg=My_Lab", 'install = "."'),
         ("lab @ git+https://h/x@0123abc", "without your edits"),
         ("-e git+ssh://git@h/me/repo.git@0123abc#egg=other", "without your edits"),
         ("lib @ git+https://me:secret@h/lib@main", "`lib @ git+https://h/lib@main`; pin one"),

@@ -1,0 +1,1 @@
+"""Finds what a group's `install` means, without running any code of the project."""
