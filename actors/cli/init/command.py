@@ -42,7 +42,7 @@ def init(options: Options, output: Output) -> int:
     except FileExistsError:
         output.inform(f"{PROJECT_FILE} is there already: edit it, or move it away and try again")
         return INVALID
-    if obstacles := _obstacles(options):
+    if obstacles := _obstacles(options, found):
         output.data(f"{PROJECT_FILE} is written, but cannot run yet")
     else:
         output.data(f"{PROJECT_FILE} is written; `{PROGRAM} up --logs` runs it and shows its output")
@@ -70,8 +70,10 @@ def _refused_outputs(paths: list[str]) -> Iterator[str]:
             yield f"--outputs {quoted(path)}: {why}; give a relative path such as model.pt"
 
 
-def _obstacles(options: Options) -> list[str]:
+def _obstacles(options: Options, found: Discovery) -> list[str]:
     """Return the reasons why `up` would refuse the new file."""
+    if options.hosts and found.requirements in found.problems:
+        return [_problem_of(found.requirements, found)]
     if options.hosts:
         return [str(fault) for fault in load(PROJECT_FILE, advises=False).faults]
     if sys.platform != "linux":
@@ -92,8 +94,8 @@ def _choices(options: Options, found: Discovery) -> Iterator[str]:
 
 def _offers(found: Discovery) -> Iterator[str]:
     """Say what the lines that are comments would do."""
-    if problem := found.problems.get(found.requirements):
-        yield f"`requirements` cannot use {found.requirements} yet: {problem.cause}; {problem.remedy}"
+    if found.requirements in found.problems:
+        yield _problem_of(found.requirements, found)
     elif found.requirements:
         yield f"to install {found.requirements} on each host, uncomment the line `requirements`"
     if found.installed_by_file:
@@ -107,9 +109,7 @@ def _alternatives(found: Discovery) -> Iterator[str]:
     if not (found.requirements or found.needs_install):
         cause = "found no file for `requirements` and no package for `install`"
         yield f"{cause}, so the command gets only the programs that its machine has"
-    for name, problem in found.problems.items():
-        if name != found.requirements:
-            yield f"`requirements` cannot use {name} yet: {problem.cause}; {problem.remedy}"
+    yield from (_problem_of(name, found) for name in found.problems if name != found.requirements)
     if found.other_files:
         instead = " instead" if found.requirements else ""
         yield f"`requirements` may name {some(found.other_files, _NAMED_MAX)}{instead}"
@@ -117,6 +117,11 @@ def _alternatives(found: Discovery) -> Iterator[str]:
         yield f'to add an extra, write install = ".[NAME]"; it has {some(found.extras, _NAMED_MAX)}'
     if found.inner_packages:
         yield f"`install` may also list the packages in {some(found.inner_packages, _NAMED_MAX)}"
+
+
+def _problem_of(name: str, found: Discovery) -> str:
+    problem = found.problems[name]
+    return f"`requirements` cannot use {name} yet: {problem.cause}; {problem.remedy}"
 
 
 def _fate_of_files(options: Options) -> Iterator[str]:

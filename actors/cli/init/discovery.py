@@ -151,12 +151,22 @@ def _first_usable(folder: Path, names: list[str]) -> tuple[str, dict[str, Unusab
         if problems and _rank(name) >= _Rank.PIP_VARIANT:
             break  # Such a file is no substitute for the main one.
         try:
-            checked_lines(str(folder / name))
+            _check(folder, name)
         except UnusableRequirements as unusable:
             problems[name] = unusable
         else:
             return name, problems
     return "", problems
+
+
+def _check(folder: Path, name: str) -> None:
+    """Raise UnusableRequirements as `validate` would, but never advise an `install` that fails."""
+    if name == PROJECT and not os.path.exists(folder / LOCK):
+        remedy = "run `uv lock`"
+        if table_in(text_of(folder / name), "tool", "poetry", "dependencies"):
+            remedy = "run `poetry export -o requirements.txt`, and name that file"
+        raise UnusableRequirements(f"it has no {LOCK}, and is no package that pip can build", remedy)
+    checked_lines(str(folder / name))
 
 
 def _inner_packages(folder: Path) -> tuple[str, ...]:
