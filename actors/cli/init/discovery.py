@@ -11,13 +11,13 @@ from cluster_reconciler.actors.cli.init.package import expects_install, extras_o
 from cluster_reconciler.actors.shapes.checks.requirements import checked_lines
 from cluster_reconciler.executors.own_packages.declared import table_in, text_of
 from cluster_reconciler.executors.own_packages.entries import all_entries
-from cluster_reconciler.messages.lifecycle import folder_and_extras
 from cluster_reconciler.executors.requirements import (
     CONDA_SUFFIXES,
     LOCK,
     PROJECT,
     UnusableRequirements,
 )
+from cluster_reconciler.messages.lifecycle import folder_and_extras
 
 _USUAL_FILES = PROJECT, "environment.yml", "environment.yaml", "requirements.txt"
 """In order of preference: a lock pins everything, and conda's file often includes pip's."""
@@ -72,8 +72,9 @@ def discover(folder: Path) -> Discovery:
     entries = all_entries((), str(folder / chosen), str(folder)) if chosen else ()
     installed = dict(map(folder_and_extras, entries))
     is_complete = "." in installed or (chosen == PROJECT and not expects_install(folder))
-    if not (chosen or can_install):
-        # `up` then refuses with the remedy, instead of running on the host's own packages.
+    has_sources = table_in(text_of(folder / PROJECT), "tool", "uv", "sources")
+    if not chosen and (has_sources or not can_install):
+        # `up` then refuses with the remedy, instead of running on other packages than are meant.
         chosen = next(iter(problems), "")
     return Discovery(
         requirements=chosen,
@@ -165,7 +166,9 @@ def _check(folder: Path, name: str) -> None:
         remedy = "run `uv lock`"
         if table_in(text_of(folder / name), "tool", "poetry", "dependencies"):
             remedy = "run `poetry export -o requirements.txt`, and name that file"
-        raise UnusableRequirements(f"it has no {LOCK}, and is no package that pip can build", remedy)
+        raise UnusableRequirements(
+            f"it has no {LOCK}, and is no package that pip can build", remedy
+        )
     checked_lines(str(folder / name))
 
 

@@ -24,7 +24,9 @@ LOCK = {
     "uv.lock": 'requires-python = ">=3.9"\n[[package]]\nname = "lab"\nsource = { virtual = "." }\n'
     '[package.metadata]\nrequires-dist = [{ name = "tiny", specifier = "==1" }]'
 }
-SCRIPT = "import setuptools\nopen('ran', 'w')\nsetuptools.setup(packages=[], extras_require={'gpu': []})"
+SCRIPT = (
+    "import setuptools\nopen('ran', 'w')\nsetuptools.setup(packages=[], extras_require={'gpu': []})"
+)
 SETUP = {"setup.py": SCRIPT}
 CFG = {"setup.cfg": "[metadata]\nname = lab\n[options.extras_require]\nviz = a"}
 TXT = "requirements.txt"
@@ -106,6 +108,18 @@ def test_dependencies_that_nothing_can_install_are_refused_until_they_are_locked
     assert main(["validate"]) == 0
 
 
+@pytest.mark.parametrize(
+    ("sources", "chosen"), [("", None), ("[tool.uv.sources]\ntiny.git = 'https://h/fork'", TOML)]
+)
+def test_an_outdated_lock_is_passed_over_unless_it_has_other_sources(capsys, sources, chosen):
+    write({TOML: HATCH.replace("==1", "==2") + sources, **LOCK, **FLAT})
+
+    init("--job --host gpu1")
+
+    assert "uv.lock is outdated" in capsys.readouterr().err
+    assert group().get("requirements") == chosen
+
+
 @pytest.mark.parametrize("kind", ["", "--job"])
 def test_without_a_host_the_same_lines_are_comments(kind):
     write({TXT: "", **SETUP})
@@ -153,6 +167,7 @@ def test_on_macos_init_points_to_a_host(capsys, monkeypatch):
     assert "init --host HOST" in capsys.readouterr().err
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("matrix", ["", "matrix.n = [1]"])
 @pytest.mark.parametrize(
     ("typed", "printed"),
@@ -178,7 +193,8 @@ def test_a_variable_without_a_value_gets_the_line_that_keeps_its_text(
 
 
 @pytest.mark.parametrize(
-    "command", ["a='x y' b=2 && t $b", "export a=1 b=2; t $b", "a=$(t x) b=2 && t $b", "t ${b:=1} $b"]
+    "command",
+    ["a='x y' b=2 && t $b", "export a=1 b=2; t $b", "a=$(t x) b=2 && t $b", "t ${b:=1} $b"],
 )
 def test_a_variable_that_the_command_sets_gets_no_notice(command):
     main(["init", "--job", command])
