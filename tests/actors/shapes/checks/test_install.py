@@ -252,6 +252,7 @@ def test_uv_run_with_an_extra_gets_a_notice_unless_that_is_installed():
         ("paper", "0.1.dev1", "0.1.dev2"),
     ],
 )
+@pytest.mark.process
 def test_the_version_follows_git_and_changes_no_spec(tag, tagged, later):
     git("init", "-q")
     assert version_in(".", ".") == ""
