@@ -3,6 +3,7 @@
 import os
 import pathlib
 import re
+import tomllib
 from collections.abc import Iterator
 from contextlib import suppress
 from glob import escape
@@ -20,7 +21,7 @@ from cluster_reconciler.executors.own_packages.declared import normal_name, tabl
 from cluster_reconciler.executors.own_packages.entries import all_entries, is_locked_project
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.redaction.handed_over import is_controller
-from cluster_reconciler.executors.requirements import PROJECT, installs_packages
+from cluster_reconciler.executors.requirements import PROJECT, WITHOUT_INSTALL, installs_packages
 from cluster_reconciler.executors.text import printable, quoted, some
 from cluster_reconciler.messages.lifecycle import Lifecycle, folder_and_extras
 
@@ -62,7 +63,7 @@ def judge_install(
         else:
             document.caution(key_path, f"{cause}; {remedy}", LoggedNotice)
     elif not lifecycle.requirements.endswith(PROJECT):
-        for text in _notices_on_sources(copy, entries):
+        for text in (*_notices_on_syntax(copy, entries), *_notices_on_sources(copy, entries)):
             document.caution(key_path, printable(text), LoggedNotice)
 
 
@@ -72,14 +73,13 @@ def _unsupported(checked: Checked, path: Path) -> _Refusal | None:
     provider = checked.providers[group.provider]
     if provider.kind == "docker":
         return "on Docker the image is the environment", f"{_IN_SETUP} instead"
-    by_path = 'list only dependencies in `requirements`, and set env.PYTHONPATH = "src" or "."'
     if group.of_lifecycle("task_inputs"):
-        return "ClusterExecutor installs no folders", by_path
+        return "ClusterExecutor installs no folders", WITHOUT_INSTALL
     if provider.kind == "slurm" and provider.settings.get("build_on_login"):
-        return "`build_on_login` has no node's copy to install", by_path
+        return "`build_on_login` has no node's copy to install", WITHOUT_INSTALL
     if folder_of("workdir", checked, path)[1]:
         cause = "with `workdir`, a node has no copy of its own to install"
-        return cause, f'write copy = "." in place of workdir, or {by_path}'
+        return cause, f'write copy = "." in place of workdir, or {WITHOUT_INSTALL}'
     if not folder_of("copy", checked, path)[1]:
         return "the nodes get no copy of the project to install", 'add copy = "."'
     return None
@@ -132,6 +132,14 @@ def _is_copied(copy: pathlib.Path, file: str, left_out: list[str]) -> bool:
         others = [escape(str(one)) for one in beside if one not in way and (copy / one).is_dir()]
         return file in copied_files.paths_in(copy, [*left_out, *others])
     return True
+
+
+def _notices_on_syntax(copy: pathlib.Path, entries: tuple[str, ...]) -> Iterator[str]:
+    for folder, _ in map(folder_and_extras, entries):
+        try:
+            tomllib.loads(text_of(copy / folder / PROJECT))
+        except tomllib.TOMLDecodeError as error:  # A node's installer may know a newer TOML.
+            yield f"the {PROJECT} in {quoted(folder)} is no TOML 1.0: {error}; correct it"
 
 
 def _notices_on_sources(copy: pathlib.Path, entries: tuple[str, ...]) -> Iterator[str]:

@@ -58,6 +58,7 @@ from cluster_reconciler.executors.providers.slurm.request import (
 )
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.renting import Finding
+from cluster_reconciler.executors.requirements import WITHOUT_INSTALL
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionSpec,
@@ -545,6 +546,12 @@ class SlurmProvider(MachinesProvider):
     def _groups(self) -> list[RunNodeGroupSpec]:
         every = (group for demand in self._gangs.demands.values() for group in demand.groups())
         return [group for group in every if group.provider == self.kind and group.count]
+
+    def refuses(self, group: RunNodeGroupSpec) -> str | None:
+        """Return why this provider cannot run the group, or None if it can."""
+        if self._builds and group.boot.lifecycle and group.boot.lifecycle.install:
+            return f"`build_on_login` has no node's copy to install; {WITHOUT_INSTALL}"
+        return None
 
     def work_on_login(self) -> str:
         """Begin to build the environments of all steps, and return what is unfinished, or ""."""

@@ -2,6 +2,7 @@
 
 import shutil
 import subprocess
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.actors.store.file import Stored, version_of
 from cluster_reconciler.executors import requirements
 from cluster_reconciler.executors.own_packages.versions import version_in
+from cluster_reconciler.executors.providers.slurm import SlurmProvider
 from cluster_reconciler.executors.providers.vast.pins import shape_to_rent
 from cluster_reconciler.messages.records import command_digest
 
@@ -181,6 +183,18 @@ def test_a_build_on_the_login_node_is_refused():
     [fault] = loading(f"{keys}[providers.slurm]\nbuild_on_login = true").faults
 
     assert "build_on_login" in str(fault)
+
+
+def test_a_programs_own_slurm_provider_refuses_that_too():
+    with closing(SlurmProvider(build_on_login=True)) as provider:
+        assert "env.PYTHONPATH" in provider.refuses(group(install="."))
+        assert provider.refuses(group()) is None
+
+
+def test_a_damaged_project_gets_a_notice_before_any_machine_is_asked():
+    write({"pyproject.toml": f"{LAB}version ="})
+
+    assert "is no TOML" in notices('command = "true"\ninstall = "."')
 
 
 def test_each_listed_provider_adds_the_folders_of_its_own_requirements():
