@@ -19,6 +19,10 @@ if TYPE_CHECKING:
 
 ENVIRONMENT_FILE = "environment"
 """The file in a node's folder that holds the path of its Python environment."""
+LAYER_FOLDER = "layer"
+"""The folder in a node's folder that holds the packages of `install`."""
+LAYER_VARIABLE = "CLUSTER_RECONCILER_LAYER"
+"""The variable by which the Python of a shared environment finds the node's layer."""
 _CONDA_VARIABLE = "_RECONCILER_CONDA_PREFIX"
 """A copy of CONDA_PREFIX, which a login shell overwrites if it activates conda's `base`."""
 LEASE_VARIABLE = "CLUSTER_RECONCILER_LEASE"
@@ -69,6 +73,12 @@ def environment_of(folder: str) -> str:
     return path if path and (os.path.exists(f"{path}/bin/python") or _is_conda(path)) else ""
 
 
+def layer_of(folder: str) -> str:
+    """Return the path of the layer of the node in `folder`, or "" if it has none."""
+    layer = os.path.join(folder, LAYER_FOLDER)
+    return layer if os.path.isdir(layer) else ""
+
+
 def _is_conda(environment: str) -> bool:
     return os.path.isdir(f"{environment}/conda-meta")
 
@@ -79,7 +89,9 @@ def launcher_of(environment: str) -> list[str]:
     return [launcher] if environment and os.path.exists(launcher) else []
 
 
-def activated(env: dict[str, str], environment: str, own: Collection[str]) -> dict[str, str]:
+def activated(
+    env: dict[str, str], environment: str, own: Collection[str], layer: str = ""
+) -> dict[str, str]:
     """Return the variables `env` with a Python environment, if any, first on the PATH.
 
     The variables of a conda environment outrank the host's, but not the node's `own`.
@@ -87,6 +99,10 @@ def activated(env: dict[str, str], environment: str, own: Collection[str]) -> di
     if not environment:
         return env
     path = os.pathsep.join([f"{environment}/bin", *os.get_exec_path(env)])
+    env = {name: text for name, text in env.items() if name != LAYER_VARIABLE}
+    if layer:
+        env[LAYER_VARIABLE] = layer
+        path = f"{layer}/bin:{path}"
     # With these, `uv run` takes the active environment as it is, whatever `.python-version` says.
     # UV_PROJECT_ENVIRONMENT would also let a job's `uv sync` change it under the other jobs.
     of_uv = {"UV_NO_PROJECT": "1", "UV_PYTHON": "python"}
@@ -115,6 +131,7 @@ def path_prelude(shell: list[str]) -> str:
     return (
         'PATH="${VIRTUAL_ENV:+$VIRTUAL_ENV/bin:}$PATH"; '
         f'[ -z "{conda}" ] || export CONDA_PREFIX="{conda}" PATH="{conda}/bin:$PATH"; '
+        f'PATH="${{{LAYER_VARIABLE}:+${LAYER_VARIABLE}/bin:}}$PATH"; '
     )
 
 

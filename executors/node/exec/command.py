@@ -41,6 +41,7 @@ from cluster_reconciler.executors.node.machine import (
     environment_of,
     inherited_variables,
     launcher_of,
+    layer_of,
     read_record,
 )
 
@@ -280,7 +281,7 @@ def _environment(order: ExecOrder) -> dict[str, str]:
         if "slot" in (record := read_record(order["folder"], RECORD_FILE)):
             login["CLUSTER_RECONCILER_SLOT"] = str(record["slot"])
     env = {**login, **order["env"], LEASE_VARIABLE: order["folder"]}
-    return activated(env, environment_of(order["folder"]), order["env"])
+    return activated(env, environment_of(order["folder"]), order["env"], layer_of(order["folder"]))
 
 
 def _fork(work: Callable[[], object]) -> int:

@@ -16,6 +16,7 @@ from cluster_reconciler.executors.node.machine import (
     activated,
     environment_of,
     launcher_of,
+    layer_of,
     path_prelude,
 )
 
@@ -103,7 +104,7 @@ def remove_build(folder: str) -> None:
 def activate(shell: Shell, spec: Spec) -> None:
     """Put the node's environment first on the PATH of all later commands."""
     environment = environment_of(spec["folder"])
-    shell.env = activated(shell.env, environment, spec["env"])
+    shell.env = activated(shell.env, environment, spec["env"], layer_of(spec["folder"]))
     shell.launcher = launcher_of(environment)
     shell.prelude = path_prelude(shell.program)
     shell.python_hint = LACKS_A_PACKAGE
