@@ -49,7 +49,10 @@ def python_version(folder: str) -> str | None:
 
 
 def run(
-    *words: str, error_start: str = "(?i)error|\u00d7", advise: Callable[[str], str] = on_network
+    *words: str,
+    error_start: str = "(?i)error|\u00d7",
+    advise: Callable[[str], str] = on_network,
+    env: dict[str, str] | None = None,
 ) -> None:
     """Run an installer, and pass its output on.
 
@@ -59,6 +62,7 @@ def run(
     lines: list[str] = []
     with subprocess.Popen(
         words,
+        env=env,
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,

@@ -20,8 +20,10 @@ import zlib
 from cluster_reconciler.executors.node.environments.marker import BuildFailed, is_complete
 from cluster_reconciler.executors.node.environments.sites import (
     FRAMEWORKS,
+    TOOLS_VARIABLE,
     has_cuda_driver,
     installed,
+    libc,
 )
 
 # ruff: noqa: PLC0415  # Finding a finished environment must be quick.
@@ -47,11 +49,12 @@ def main(
     With "conda", the keeper can activate a conda environment.  Flags in capitals name the settings
     of pip and uv that come from the group's `env`.
     """
+    os.environ.setdefault(TOOLS_VARIABLE, os.path.join(home, "tools"))
     lent = installed() if "lends" in flags else {}
     if not FRAMEWORKS.intersection(lent):
         lent = {}
     python = os.path.realpath(sys.executable), sys.version, lent and sys.prefix
-    system = os.uname().machine, _libc(), sorted(lent.items())
+    system = os.uname().machine, libc(), sorted(lent.items())
     host: object = python, system
     if name.endswith(_CONDA_SUFFIXES):
         if "conda" not in flags:
@@ -101,11 +104,4 @@ def _host_for_conda() -> object:
     )
     # Without a driver it chooses builds for the CPU, which a host with a GPU must not share.
     finds_cuda = "CONDA_OVERRIDE_CUDA" not in os.environ and has_cuda_driver()
-    return os.uname().machine, _libc(), settings, finds_cuda
-
-
-def _libc() -> str | None:
-    try:
-        return os.confstr("CS_GNU_LIBC_VERSION")
-    except (OSError, ValueError):
-        return None
+    return os.uname().machine, libc(), settings, finds_cuda

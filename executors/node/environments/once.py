@@ -7,8 +7,8 @@ import os
 import re
 import shutil
 import subprocess
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from cluster_reconciler.executors.node.environments.installer import say
@@ -27,8 +27,7 @@ def build_once(link: str, build: Callable[[str], None], secrets: list[str]) -> N
     failure = Path(f"{link}.failed")
     earlier_failure = _stamp(f"{link}.failed")
     prefix = f"{link}.{os.uname().nodename}."
-    with open(f"{link}.lock", "ab") as lock:
-        is_locked = _lock(lock.fileno(), link)
+    with in_turn(link, "builds the same Python environment") as is_locked:
         if is_complete(link):
             return
         if _stamp(f"{link}.failed") not in (None, earlier_failure):
@@ -79,13 +78,20 @@ def _stamp(path: str) -> int | None:
         return None
 
 
-def _lock(descriptor: int, link: str) -> bool:
+@contextmanager
+def in_turn(link: str, activity: str) -> Iterator[bool]:
+    """Hold `link`'s lock, and say what its holder does meanwhile.  Yield whether it is locked."""
+    with open(f"{link}.lock", "ab") as lock:
+        yield _lock(lock.fileno(), link, activity)
+
+
+def _lock(descriptor: int, link: str, activity: str) -> bool:
     """Wait for the lock.  Return False if the disk has no locks."""
     try:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            say("waiting for another node, which builds the same Python environment")
+            say(f"waiting for another node, which {activity}")
             with on_change(lambda: line_of(link), lambda line: say(f"another node: {line}")):
                 fcntl.flock(descriptor, fcntl.LOCK_EX)
     except OSError:

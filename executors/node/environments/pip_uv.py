@@ -16,8 +16,8 @@ from cluster_reconciler.executors.node.environments import advice, choice, insta
 from cluster_reconciler.executors.node.environments.lending import install_and_lend
 from cluster_reconciler.executors.node.environments.marker import BuildFailed
 from cluster_reconciler.executors.node.environments.software import normalised
+from cluster_reconciler.executors.node.environments.tools import NO_INSTALLER, find_uv, provide_uv
 
-NO_INSTALLER = "{} has no pip and the machine no uv; install uv or python3-venv there"
 NO_PIP = "the environment of `requirements` has no pip; add pip or the package to that file"
 _UV_WITHOUT_PROJECT = """#!/bin/sh
 case "$UV_NO_PROJECT $* " in
@@ -32,9 +32,9 @@ def build(folder: str, name: str, lent: dict[str, str], flags: str) -> None:
     """Install the file `name` of the current folder into `folder`.  Raises BuildFailed."""
     os.environ["VIRTUAL_ENV"] = os.environ["UV_PROJECT_ENVIRONMENT"] = folder
     python = f"{folder}/bin/python"
-    uv = _find_uv()
+    uv = find_uv()
     if name == "pyproject.toml":
-        _install_project(folder, uv or _install_uv(f"{folder}.files/.uv"), lent, flags)
+        _install_project(folder, provide_uv(), lent, flags)
     else:
         _install_file(folder, name, uv, lent, flags)
     if "pip" in flags and not os.path.exists(f"{folder}/bin/pip"):
@@ -74,18 +74,13 @@ def _install_file(folder: str, name: str, uv: str | None, lent: dict[str, str], 
     install_and_lend(folder, lent, lambda _: _run(*install, "-r", f"./{name}"))
 
 
-def _find_uv() -> str | None:
-    usual = map(os.path.expanduser, ("~/.local/bin", "~/.cargo/bin"))  # ssh's PATH lacks them.
-    return shutil.which("uv", path=os.pathsep.join([*os.get_exec_path(), *usual]))
-
-
 def _run(*words: str) -> None:
     installer.run(*words, advise=advice.on_python_or_network)
 
 
 def cover_old_uv(folder: str) -> None:
     """Make `uv run` use the environment, also with uv before 0.11.8, which lacks UV_NO_PROJECT."""
-    uv = _find_uv()
+    uv = find_uv()
     program = Path(folder, "bin/uv")
     if not uv or program.exists():
         return
@@ -179,12 +174,6 @@ def _make_with_pip(folder: str, uv: str | None = None) -> list[str]:
     os.mkdir(os.path.dirname(link))
     os.symlink(os.path.dirname(pip.origin), link)
     return [f"{folder}/bin/python", link, *install]
-
-
-def _install_uv(folder: str) -> str:
-    """Install uv for this build, since pip cannot read its lock.  Return its path."""
-    _run(*_make_with_pip(folder), "uv")
-    return f"{folder}/bin/uv"
 
 
 def _sync_options(lent: dict[str, str]) -> list[str]:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import site
 
+TOOLS_VARIABLE = "CLUSTER_RECONCILER_TOOLS"
+"""Names the folder of the installers that we bring.  A keeper sets it for a private environment."""
 FRAMEWORKS = {"torch", "jax", "tensorflow"}
 """A remote machine's Python that has one of these lends the environment all its packages.  They
 take gigabytes, and were chosen to fit the machine's GPUs.
@@ -39,3 +41,11 @@ def versions_in(folders: list[str]) -> dict[str, str]:
                 if name in FRAMEWORKS:
                     versions.setdefault(name, rest.partition("-")[0])
     return versions
+
+
+def libc() -> str | None:
+    """Return the name and version of the C library, if it is GNU's."""
+    try:
+        return os.confstr("CS_GNU_LIBC_VERSION")
+    except (OSError, ValueError):
+        return None

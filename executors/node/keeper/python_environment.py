@@ -90,6 +90,8 @@ def prepare_build(spec: Spec) -> str:
     words = [python, program, home, _digest(spec), files, wanted["name"], result, flags]
     secrets = spec["secrets"]
     words += (name for name, value in spec["env"].items() if any(s in value for s in secrets))
+    if wanted.get("is_private"):
+        words[:0] = "env", f"CLUSTER_RECONCILER_TOOLS={shared}/environments/tools"
     return shlex.join(words)
 
 
