@@ -44,7 +44,7 @@ class RepeatedCauses:
             return text
         first, time, left = self._printed.get(match[2], ("", "", 0))
         # An installer's error is long, and the same in each try.
-        if left and (first != node or NOT_BUILT in text):
+        if left and (first != node or NOT_BUILT in text[: match.start()]):
             self._printed[match[2]] = first, time, left - 1
             return f"{text[: match.start(2)]}same as {first}{time}{match[3]}"
         if len(self._printed) >= REMEMBERED_MAX:

@@ -23,6 +23,7 @@ from contextlib import suppress
 from functools import lru_cache
 
 from cluster_reconciler.executors.node.globs import covers, fits, is_generated, parts_of
+from cluster_reconciler.executors.node.keeper.layer_record import LayerRecord
 from cluster_reconciler.executors.node.keeper.life import LIFE_FILE, read_life
 from cluster_reconciler.executors.node.keeper.logs import write_atomically, write_file
 from cluster_reconciler.executors.node.machine import read_file, read_record, workdir_of
@@ -690,6 +691,8 @@ def _made(
         patterns = [*outputs, ".call-modules/**/*.py"]  # `call.py` unpacks these for a function.
         known = {*brought(folder, "code"), *brought(folder, "inputs"), *safe}
         known.update(map(os.path.normpath, os.fsdecode(_read(folder, BEGUN)).split("\0")))
+        layer = LayerRecord(folder)
+        known.update(path for path in layer.files if layer.is_built(work, path))
         prefix = len(os.path.join(work, ""))
         for _, entry in zip(range(100_000), _own_files(work)):
             path = entry.path[prefix:]

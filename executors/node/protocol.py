@@ -331,6 +331,8 @@ class _StateOptions(TypedDict, total=False):
     """Whether the `setup` command is running."""
     builds_for: float
     """The most seconds that the build of the Python environment has left, while it runs."""
+    installs: bool
+    """Whether that build includes the packages of `install`."""
     built_for: float
     """The seconds that the build has taken so far.  The state is sent again as they pass."""
     build_line: str

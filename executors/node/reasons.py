@@ -40,7 +40,7 @@ ANOTHER_BOOT = "it was started with another command or environment"
 NO_OUTPUT = "it printed nothing"
 TIME_LIMIT = "did not end within its time_limit"
 SETUP_TIME = "did not end within its setup_time"
-NOT_BUILT = "could not install `requirements`: "
+NOT_BUILT = "could not install "
 MAKE_A_JOB = 'if it is meant to end, set restart = "on-failure"'
 RAISE = "if it needs longer, raise"
 """The advice in timeout messages, as in "if it needs longer, raise stop_time"."""
@@ -106,10 +106,16 @@ def time_limit_passed(seconds: float, *, is_setup: bool) -> str:
     return f"{SETUP_TIME if is_setup else TIME_LIMIT} of {seconds:g} s"
 
 
-def not_built(code: int | None, error: str) -> str:
+def not_built(code: int | None, error: str, *, has_requirements: bool, has_install: bool) -> str:
     """Return the message for a failed build of a Python environment.  `code` is its exit code."""
     how = "" if code is None else f"the build {how_it_ended(code)}: "
-    return f"{NOT_BUILT}{how}{shortened(error) or NO_OUTPUT}"
+    if not has_install:
+        what = "`requirements`"
+    elif has_requirements:
+        what = "the packages of `requirements` and `install`"
+    else:
+        what = "the packages of `install`"
+    return f"{NOT_BUILT}{what}: {how}{shortened(error) or NO_OUTPUT}"
 
 
 def keeper_gone(*, has_booted: bool) -> str:

@@ -2,6 +2,7 @@
 
     NAME/               the node directory of the machine; its setup has run in `NAME/work`
     NAME/setup.json     what the setup has left there, apart from the code as it was delivered
+    NAME/layer.json     what `install` has left there; see `keeper/layer_record.py`
     NAME/task-N/        a task directory: the records of one task, as in any node directory
     NAME/task-N/work    a link to `NAME/work`, because a virtual environment has absolute paths
 
@@ -15,6 +16,7 @@ import os
 import stat
 from contextlib import suppress
 
+from cluster_reconciler.executors.node.keeper.layer_record import OF_FOLDER, LayerRecord, signature
 from cluster_reconciler.executors.node.keeper.logs import encoded, write_atomically
 from cluster_reconciler.executors.node.keeper.presence import TASK_PREFIX as TASK_PREFIX  # noqa: PLC0414
 from cluster_reconciler.executors.node.machine import names_in, read_file, read_record
@@ -23,7 +25,7 @@ from cluster_reconciler.executors.node.trees.listing import BadStream, unpacked
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Callable, Iterator
+    from typing import Callable, Container, Iterator
 
     from cluster_reconciler.executors.node.trees.listing import Entry
 
@@ -33,10 +35,6 @@ _CODE_RECORDS = f"{CODE}.list", f"{CODE}.entries", f"{CODE}.name"
 machine, each task inherits them from the previous task.
 """
 _BYTECODE = "__pycache__"
-_FOLDER = [0, 0, 0]
-"""The dummy [mode, size, mtime] recorded for every folder when searching for a task's changes.
-With it, a folder does not count as changed just because a file was added to it.
-"""
 
 
 def machine_of(name: str) -> str:
@@ -94,12 +92,12 @@ def end_turn(folder: str, take: Callable[[list[str]], None]) -> None:
     if not (left_by_setup := read_record(machine, SETUP_FILE)):
         raise OSError("the list of the setup's files is lost")
     listed, modes = left_by_setup["files"], left_by_setup["modes"]
+    layer = LayerRecord(machine)
     seen: set[str] = set()
     task_files = []
     for path, info in _walk(work, code, seen.__contains__):
-        if listed.get(path) == _signature(info) or (
-            path in code and _is_as(code[path], info, work)
-        ):
+        is_prepared = signature(info) in (listed.get(path), layer.files.get(path))
+        if is_prepared or (path in code and _is_as(code[path], info, work)):
             seen.add(path)
             if stat.S_ISDIR(info.st_mode) and modes.get(path, info.st_mode) != info.st_mode:
                 os.chmod(f"{work}/{path}", stat.S_IMODE(modes[path]))
@@ -108,13 +106,15 @@ def end_turn(folder: str, take: Callable[[list[str]], None]) -> None:
         else:
             task_files.append(path)
     removed = sorted(path for path, left in listed.items() if left and path not in seen)
-    if files := [path for path in removed if listed[path] != _FOLDER]:
+    if files := [path for path in removed if listed[path] != OF_FOLDER]:
         raise OSError(f"the task has removed {files[0]}, which is the setup's")
     if lacking := sorted(code.keys() - seen - listed.keys()):
         # A delivery would undo what the setup has done to the code.
-        if any(listed.get(path, _FOLDER) != _FOLDER for path in code):
+        if any(listed.get(path, OF_FOLDER) != OF_FOLDER for path in code):
             raise OSError(f"the task has changed {lacking[0]}, and the setup other files of `copy`")
         write_atomically(f"{folder}/{CODE}.name", b"")
+    if _is_build_undone(layer, seen | listed.keys(), code if lacking else ()):
+        layer.outdate()
     # Remove bytecode, which Python would reuse for a later module with the same size and mtime.
     caches = {
         os.path.join(os.path.dirname(path), _BYTECODE)
@@ -131,6 +131,12 @@ def end_turn(folder: str, take: Callable[[list[str]], None]) -> None:
     os.unlink(f"{folder}/work")
 
 
+def _is_build_undone(layer: LayerRecord, staying: Container[str], sent: Container[str]) -> bool:
+    """Return whether a file that `install` has made is lost, or will be `sent` as it was before."""
+    needed = (path for path in layer.files if _BYTECODE not in path)
+    return any(path in sent or path not in staying for path in needed)
+
+
 def _left_by_setup(machine: str) -> dict[str, object]:
     """Take a snapshot of the working folder of `machine` after its setup script has run, so that
     the folder can be reset to it between tasks.
@@ -138,17 +144,18 @@ def _left_by_setup(machine: str) -> dict[str, object]:
     The result has two dicts, both keyed by path:
 
     - "files": the mode, size and mtime of whatever the script created or changed.  An uploaded
-      file that the script deleted has None.
+      or built file that the script deleted has None.
     - "modes": the mode of each folder.
     """
     work, code = f"{machine}/work", _code_in(machine)
-    listed: dict[str, list[int] | None] = dict.fromkeys(code)
+    built = LayerRecord(machine).files
+    listed: dict[str, list[int] | None] = dict.fromkeys((*code, *built))
     modes = {}
     for path, info in _walk(work, code, bool):
-        listed[path] = _signature(info)
+        listed[path] = signature(info)
         if stat.S_ISDIR(info.st_mode):
             modes[path] = info.st_mode
-        elif path in code and _is_as(code[path], info, work):
+        elif listed[path] == built.get(path) or (path in code and _is_as(code[path], info, work)):
             del listed[path]
     return {"files": listed, "modes": modes}
 
@@ -173,16 +180,6 @@ def _walk(
             yield from _walk(work, code, enters, f"{path}/")
 
 
-def _signature(info: os.stat_result) -> list[int]:
-    """Return the file's mode, size and mtime, to detect changes.
-
-    The mtime of an empty file is ignored, because tools touch their lock files.
-    """
-    if stat.S_ISDIR(info.st_mode):
-        return _FOLDER
-    return [info.st_mode, info.st_size, info.st_size and info.st_mtime_ns]
-
-
 def _is_as(entry: Entry, info: os.stat_result, work: str) -> bool:
     """Return whether an uploaded file in the folder `work` is unchanged.  `entry` describes the
     file as it was uploaded, and `info` as it is now.
@@ -192,7 +189,7 @@ def _is_as(entry: Entry, info: os.stat_result, work: str) -> bool:
     if stat.S_ISLNK(entry.mode):
         return os.readlink(f"{work}/{entry.path}") == entry.link
     size = info.st_size if entry.link else entry.size  # A hard link is listed without its size.
-    return _signature(info) in (_FOLDER, [entry.mode, size, size and entry.mtime_ns])
+    return signature(info) in (OF_FOLDER, [entry.mode, size, size and entry.mtime_ns])
 
 
 def _code_in(folder: str) -> dict[str, Entry]:

@@ -24,6 +24,7 @@ from cluster_reconciler.executors.node.files import (
     version_of,
 )
 from cluster_reconciler.executors.node.globs import covers
+from cluster_reconciler.executors.node.keeper.layer_record import LayerRecord
 from cluster_reconciler.executors.node.keeper.logs import write_atomically, write_file
 from cluster_reconciler.executors.node.machine import read_record, workdir_of
 from cluster_reconciler.executors.node.named_tuple import NamedTuple
@@ -127,6 +128,7 @@ class Before:
         self._work = workdir_of(folder) or work
         self._versions = record.get("versions", {})
         self._complete = record.get("complete", ())
+        self._layer = LayerRecord(folder)
 
     def is_old(self, path: str) -> bool:
         """Return whether the path is a file that no try on this machine has written."""
@@ -148,6 +150,8 @@ class Before:
         A new ctime alone may come from `cp -p`, but also from `chmod` or a hard link.  Such a file
         is not old, so it is fetched, but it proves no work.
         """
+        if self._layer.is_built(self._work, path):  # New code is installed after the note.
+            return False
         if path in self._versions:
             with suppress(FileNotFoundError):
                 version = version_of(os.path.join(self._work, path))

@@ -125,6 +125,8 @@ def run_again(desired: DesiredShape, new: LoadedShape, request: Again) -> tuple[
                 why = "its text or its variables have changed"
                 if lifecycle_of(node).requirements_digest != job.requirements_digest:
                     why = "the requirements have changed"
+                elif lifecycle_of(node).install != job.install:
+                    why = "`install` has changed"
             if why:
                 yield name
             if job.setup != "true":

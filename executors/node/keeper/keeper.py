@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import signal
 import time
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 from cluster_reconciler.executors.node.containment import Processes
 from cluster_reconciler.executors.node.keeper.command import (
@@ -39,7 +39,9 @@ from cluster_reconciler.executors.node.keeper.python_environment import (
     inherit,
     is_at_hand,
     prepare_build,
+    recording_layer,
     remove_build,
+    remove_layer,
 )
 from cluster_reconciler.executors.node.keeper.readiness import Readiness
 from cluster_reconciler.executors.node.keeper.spool import SPOOL_COST
@@ -193,6 +195,7 @@ class Keeper:
         self._build: Command | None = None
         """The build of the Python environment, while that runs."""
         self._build_took = 0.0
+        self._installs = "install" in spec.get("environment", ())
         self._software: UsedSoftware | None = None
         self._before_stop: Command | None = None
         self._outputs: list[Command | FileTail] = []
@@ -261,18 +264,29 @@ class Keeper:
 
     def _provide_environment(self) -> None:
         spec = self._spec
-        if "environment" in spec:
-            try:
-                inherit(spec)
-            except OSError as error:
-                raise Over("start", not_built(None, str(error))) from None
-            if not is_at_hand(spec):
+        try:
+            if not (self._is_first or self._installs):
+                remove_layer(spec["folder"])
+            if "environment" in spec:
+                self._enter_environment()
+            elif not self._is_first:
+                forget(spec["folder"])
+        except OSError as error:
+            raise Over("start", self._not_built(None, str(error))) from None
+
+    def _enter_environment(self) -> None:
+        spec = self._spec
+        inherit(spec)
+        if not is_at_hand(spec):
+            with recording_layer(spec, self._shell.directory) if self._installs else nullcontext():
                 self._build_environment(spec["environment"]["seconds"])
-            activate(self._shell, spec)
-            if spec["environment"].get("is_private") and (spec.get("is_setup") or "setup" in spec):
-                expect_changes(spec["folder"])
-        elif not self._is_first:
-            forget(spec["folder"])
+        activate(self._shell, spec)
+        if spec["environment"].get("is_private") and (spec.get("is_setup") or "setup" in spec):
+            expect_changes(spec["folder"])
+
+    def _not_built(self, code: int | None, error: str) -> str:
+        has_file = "environment" in self._spec and bool(self._spec["environment"]["name"])
+        return not_built(code, error, has_requirements=has_file, has_install=self._installs)
 
     def _build_environment(self, seconds: float) -> None:
         try:
@@ -282,17 +296,15 @@ class Keeper:
             while not build.has_ended() and build.ran() < seconds:
                 if not self._wait(build.has_ended, min(BUILD_NEWS_S, seconds - build.ran())):
                     self.attachment.send_state()
-        except OSError as error:
-            raise Over("start", not_built(None, str(error))) from None
         finally:
             self._build = None
             remove_build(self._spec["folder"])
         if not build.has_ended():
             late = f"it {time_limit_passed(seconds, is_setup=True)}; {RAISE} setup_time"
-            raise Over("time_limit", not_built(None, late))
+            raise Over("time_limit", self._not_built(None, late))
         build.drain()
         if build.code != 0:
-            raise Over("check", not_built(build.code, build.last_error()))
+            raise Over("check", self._not_built(build.code, build.last_error()))
         self._build_took = build.ran()
         if self._spec["verify"]:  # They send no state, so they would show as part of the build.
             self.attachment.send_state()
@@ -730,6 +742,8 @@ class Keeper:
         if (build := self._build) is not None:
             state["builds_for"] = max(0.0, self._spec["environment"]["seconds"] - build.ran())
             state["built_for"], state["build_line"] = build.ran(), build.latest_line()
+            if self._installs:
+                state["installs"] = True
         if self._awaits_gang is not None:
             state["awaits_gang"] = self._awaits_gang
         if self._end is not None:

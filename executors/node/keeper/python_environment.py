@@ -6,26 +6,35 @@ import os
 import re
 import shlex
 import zlib
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 
 from cluster_reconciler.executors.node.keeper.command import LACKS_A_PACKAGE, Shell
-from cluster_reconciler.executors.node.keeper.logs import write_atomically
+from cluster_reconciler.executors.node.keeper.layer_record import LayerRecord
+from cluster_reconciler.executors.node.keeper.logs import encoded, write_atomically
 from cluster_reconciler.executors.node.keeper.presence import TASK_PREFIX
 from cluster_reconciler.executors.node.machine import (
     ENVIRONMENT_FILE,
+    LAYER_FOLDER,
     activated,
     environment_of,
     launcher_of,
     layer_of,
     path_prelude,
+    read_file,
 )
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from typing import Iterator
+
     from cluster_reconciler.executors.node.protocol import Environment, Spec
 
 PYTHON_VARIABLE = "CLUSTER_RECONCILER_PYTHON"
 _PROGRAM, _FILES = "build-environment.py", "requirements.packed"
+_INSTALL = "install.json"
+_STEERS_COMPILERS = (
+    r"CC|CXX|(C|CPP|CXX|LD)FLAGS|CMAKE_ARGS|CUDA_HOME|FORCE_CUDA|TORCH_CUDA_ARCH_LIST"
+)
 _CHOOSES_PACKAGES = (
     rf"{PYTHON_VARIABLE}|(PIP|UV)_\w*(INDEX(_URL|_STRATEGY)?|FIND_LINKS|TORCH_BACKEND)"
 )
@@ -43,21 +52,48 @@ def _digest(spec: Spec, *, with_settings: bool = True) -> str:
     return wanted["digest"] + (f"_{zlib.crc32(ascii(values).encode()):08x}" if values else "")
 
 
-def inherit(spec: Spec) -> None:
-    """Give a task on a reused machine the environment that the machine's setup has worked in.
-
-    The task's folder lies in the machine's.  Raises OSError.
-    """
+def _source_of_layer(spec: Spec) -> str:
+    """Return a text that changes whenever the packages of `install` must be installed again."""
     folder = spec["folder"]
+    code = read_file(os.path.join(folder, "code.name"))  # The record of `delivery.deliver`.
+    work = os.path.realpath(os.path.join(folder, "work"))
+    settings = sorted(one for one in spec["env"].items() if re.fullmatch(_STEERS_COMPILERS, one[0]))
+    return ascii((code, work, zlib.crc32(ascii(settings).encode())))
+
+
+def _machine_of(folder: str) -> str:
+    """Return the folder of the reused machine that a task's folder lies in, or else `folder`."""
     machine, name = os.path.split(folder)
-    if name.startswith(TASK_PREFIX) and (of_machine := environment_of(machine)):
+    return machine if name.startswith(TASK_PREFIX) else folder
+
+
+def inherit(spec: Spec) -> None:
+    """Give a task on a reused machine that machine's environment and layer.  Raises OSError."""
+    folder = spec["folder"]
+    machine = _machine_of(folder)
+    if machine == folder:
+        return
+    if of_machine := environment_of(machine):
         write_atomically(os.path.join(folder, ENVIRONMENT_FILE), os.fsencode(of_machine))
+    if "install" in spec["environment"]:
+        with suppress(FileExistsError):
+            os.symlink(f"../{LAYER_FOLDER}", os.path.join(folder, LAYER_FOLDER))
+
+
+def _has_current_layer(spec: Spec) -> bool:
+    folder = spec["folder"]
+    return bool(layer_of(folder)) and LayerRecord(folder).source == _source_of_layer(spec)
 
 
 def is_at_hand(spec: Spec) -> bool:
-    """Return whether the node's setup has found the environment, and it is still there."""
+    """Return whether the node's setup has found the environment, and it is still there.
+
+    With `install`, the layer must also be that of the node's present code.
+    """
     found = environment_of(spec["folder"])
     if not found or spec.get("is_setup"):
+        return False
+    if "install" in spec["environment"] and not _has_current_layer(spec):
         return False
     name = os.path.basename(found)
     if os.path.exists(f"{found}/software.json"):
@@ -78,11 +114,15 @@ def prepare_build(spec: Spec) -> str:
     program, files = os.path.join(folder, _PROGRAM), os.path.join(folder, _FILES)
     write_atomically(program, wanted["program"].encode())
     write_atomically(files, wanted["files"].encode())
+    flags = "conda,"
+    if "install" in wanted:
+        folder = _machine_of(folder)  # What one task installs serves the next.
+        write_atomically(os.path.join(folder, _INSTALL), encoded(wanted["install"]))
+        flags += "install,"
     shared = wanted["state_dir"] or os.path.realpath(f"{folder}/../..")
     state_dir = folder if wanted.get("is_private") else shared
     python = os.path.expanduser(spec["env"].get(PYTHON_VARIABLE) or wanted["python"])
     home, result = os.path.join(state_dir, "environments"), os.path.join(folder, ENVIRONMENT_FILE)
-    flags = "conda,"
     flags += "lends," if wanted["may_borrow"] else ""
     flags += "pip," if wanted.get("is_private") else ""
     flags += "".join(f"{name}," for name in wanted.get("settings", ()))
@@ -94,6 +134,31 @@ def prepare_build(spec: Spec) -> str:
     if wanted.get("is_private"):
         words[:0] = "env", f"CLUSTER_RECONCILER_TOOLS={shared}/environments/tools"
     return shlex.join(words)
+
+
+@contextmanager
+def recording_layer(spec: Spec, work: str) -> Iterator[None]:
+    """Record the layer that the block installs, as current unless it raises.  Raises OSError."""
+    record = LayerRecord(spec["folder"])
+    record.begin_build(work)
+    source = ""
+    try:
+        yield
+        source = _source_of_layer(spec)
+    finally:
+        record.end_build(work, source)
+    inherit(spec)
+
+
+def remove_layer(folder: str) -> None:
+    """Remove a layer that the node's group no longer asks for.  Raises OSError."""
+    if layer := layer_of(folder):
+        import shutil  # noqa: PLC0415 - other keepers start without it
+
+        record = LayerRecord(folder)
+        record.outdate()
+        record.remove_compiled(os.path.join(folder, "work"))
+        shutil.rmtree(layer)
 
 
 def remove_build(folder: str) -> None:

@@ -33,6 +33,7 @@ MODULES = (
     "keeper.connections",
     "keeper.presence",
     "keeper.command",
+    "keeper.layer_record",
     "keeper.python_environment",
     "environments.marker",
     "environments.software",
@@ -86,7 +87,10 @@ _AGENTS = (
 )
 _UP_TO_LOGS = MODULES[: MODULES.index("keeper.logs") + 1]
 _TREES = "trees.listing", "trees.stream", "trees.delivery", "sync"
-_COPYING = (*_UP_TO_LOGS, "keeper.life", *_TREES, "globs", "files"), ("trees.tar", "copies")
+_COPYING = (
+    (*_UP_TO_LOGS, "keeper.life", "keeper.layer_record", *_TREES, "globs", "files"),
+    ("trees.tar", "copies"),
+)
 _EXEC_NEEDS = {
     "run": (("loop", "machine", "containment", "exec.records"), ("exec.command",)),
     "read": _COPYING,

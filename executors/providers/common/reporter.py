@@ -280,6 +280,8 @@ def build_wait(state: Mapping[str, Any], what: str = "its Python environment") -
     """Return the wait for the build in a keeper's `state`, or None if it builds nothing."""
     if "builds_for" not in state:
         return None
+    if state.get("installs"):
+        what += " with `install`"
     lasted = state.get("built_for", 0.0)  # Keepers of earlier releases send no progress.
     if lasted >= 1:
         line = shortened(printable(" ".join(state["build_line"].split())), BUILD_LINE_MAX)
