@@ -278,7 +278,7 @@ class Keeper:
         spec = self._spec
         inherit(spec)
         if not is_at_hand(spec):
-            with recording_layer(spec, self._shell.directory) if self._installs else nullcontext():
+            with recording_layer(spec) if self._installs else nullcontext():
                 self._build_environment(spec["environment"]["seconds"])
         activate(self._shell, spec)
         if spec["environment"].get("is_private") and (spec.get("is_setup") or "setup" in spec):
