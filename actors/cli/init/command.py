@@ -42,7 +42,7 @@ def init(options: Options, output: Output) -> int:
     except FileExistsError:
         output.inform(f"{PROJECT_FILE} is there already: edit it, or move it away and try again")
         return INVALID
-    if obstacles := _obstacles(options):
+    if obstacles := _obstacles(options, found):
         output.data(f"{PROJECT_FILE} is written, but cannot run yet")
     else:
         output.data(f"{PROJECT_FILE} is written; `{PROGRAM} up --logs` runs it and shows its output")
@@ -70,8 +70,10 @@ def _refused_outputs(paths: list[str]) -> Iterator[str]:
             yield f"--outputs {quoted(path)}: {why}; give a relative path such as model.pt"
 
 
-def _obstacles(options: Options) -> list[str]:
+def _obstacles(options: Options, found: Discovery) -> list[str]:
     """Return the reasons why `up` would refuse the new file."""
+    if options.hosts and found.requirements in found.problems:
+        return [_problem_of(found.requirements, found)]
     if options.hosts:
         return [str(fault) for fault in load(PROJECT_FILE, advises=False).faults]
     if sys.platform != "linux":
@@ -82,8 +84,8 @@ def _obstacles(options: Options) -> list[str]:
 def _choices(options: Options, found: Discovery) -> Iterator[str]:
     """Say what the lines for a host do."""
     yield f"it runs on {some(options.hosts)}, in a copy of this folder without what Git ignores"
-    if found.is_installed_by_file:
-        yield f"requirements: {found.requirements}, which also installs this project"
+    if folders := [*map(quoted, found.installed_by_file)]:
+        yield f"requirements: {found.requirements}, which also installs {some(folders)}"
     elif found.requirements:
         yield f"requirements: {found.requirements}"
     if found.needs_install:
@@ -92,12 +94,12 @@ def _choices(options: Options, found: Discovery) -> Iterator[str]:
 
 def _offers(found: Discovery) -> Iterator[str]:
     """Say what the lines that are comments would do."""
-    if problem := found.problems.get(found.requirements):
-        yield f"`requirements` cannot use {found.requirements} yet: {problem.cause}; {problem.remedy}"
+    if found.requirements in found.problems:
+        yield _problem_of(found.requirements, found)
     elif found.requirements:
         yield f"to install {found.requirements} on each host, uncomment the line `requirements`"
-    if found.is_installed_by_file:
-        yield "that also installs this project, so it needs `copy` in place of `workdir`"
+    if found.installed_by_file:
+        yield "that file installs folders, so it needs `copy` in place of `workdir`"
     if found.needs_install:
         yield "to install this project, uncomment `install` and `copy`, and remove `workdir`"
 
@@ -107,9 +109,7 @@ def _alternatives(found: Discovery) -> Iterator[str]:
     if not (found.requirements or found.needs_install):
         cause = "found no file for `requirements` and no package for `install`"
         yield f"{cause}, so the command gets only the programs that its machine has"
-    for name, problem in found.problems.items():
-        if name != found.requirements:
-            yield f"`requirements` cannot use {name} yet: {problem.cause}; {problem.remedy}"
+    yield from (_problem_of(name, found) for name in found.problems if name != found.requirements)
     if found.other_files:
         instead = " instead" if found.requirements else ""
         yield f"`requirements` may name {some(found.other_files, _NAMED_MAX)}{instead}"
@@ -117,6 +117,11 @@ def _alternatives(found: Discovery) -> Iterator[str]:
         yield f'to add an extra, write install = ".[NAME]"; it has {some(found.extras, _NAMED_MAX)}'
     if found.inner_packages:
         yield f"`install` may also list the packages in {some(found.inner_packages, _NAMED_MAX)}"
+
+
+def _problem_of(name: str, found: Discovery) -> str:
+    problem = found.problems[name]
+    return f"`requirements` cannot use {name} yet: {problem.cause}; {problem.remedy}"
 
 
 def _fate_of_files(options: Options) -> Iterator[str]:

@@ -19,14 +19,6 @@ from cluster_reconciler.executors.providers import extras
 from cluster_reconciler.executors.requirements import LOCK, OWN_CODE, PROJECT, UnusableRequirements
 from cluster_reconciler.executors.text import some
 
-_USUAL_FILES = (
-    PROJECT,
-    "environment.yml",
-    "environment.yaml",
-    "requirements.txt",
-    "binder/environment.yml",
-)
-"""In order of preference: a lock pins everything, and conda's file often includes pip's."""
 _EXPORT_POETRY = (
     "run `poetry export --without-hashes -o requirements.txt`, which needs poetry-plugin-export, "
     "and name that file"
@@ -140,30 +132,6 @@ def notices_on_command(command: str) -> Iterator[str]:
             f"`{match[1]}` puts another Python's packages before the environment's; remove it, "
             "and if you need that Python, set env.CLUSTER_RECONCILER_PYTHON to its full path"
         )
-
-
-def files_in(folder: Path) -> dict[str, UnusableRequirements | None]:
-    """Return the files that list a project's packages, the best first, each with its problem."""
-    project = _text(folder / PROJECT)
-    found: dict[str, UnusableRequirements | None] = {}
-    for name in _USUAL_FILES:
-        if not os.path.isfile(folder / name):
-            continue
-        if name == PROJECT and not _lists_packages(project):
-            continue
-        try:
-            checked_lines(str(folder / name))
-            found[name] = None
-        except UnusableRequirements as unusable:
-            found[name] = unusable
-    return dict(sorted(found.items(), key=lambda item: item[1] is not None))
-
-
-def _lists_packages(project: str) -> bool:
-    """Return whether a `pyproject.toml` has dependencies, and not only the settings of tools."""
-    table = _table(project, "project")
-    is_dynamic = "'dependencies'" in str(table.get("dynamic"))
-    return bool(table.get("dependencies") or is_dynamic or _table(project, "tool", "poetry"))
 
 
 def _is_code_in(folder: Path, line: str, url_path: str) -> bool:
