@@ -375,6 +375,14 @@ def why_no_scalar(name: str, pattern: str) -> str | None:
     return None
 
 
+def _faults_of_environment(lifecycle: Lifecycle) -> Iterator[str]:
+    if bool(lifecycle.requirements) != bool(lifecycle.requirements_digest):
+        yield "requirements needs the digest of its files; give the key to Group, which reads them"
+    for entry in lifecycle.install:
+        if not entry or "\0" in entry or entry.startswith("/"):
+            yield f"install cannot have {entry!r}; give a folder of the copy, such as '.'"
+
+
 def faults_of_lifecycle(lifecycle: Lifecycle) -> Iterator[str]:
     """Yield an error message for each invalid setting for a node's setup, retries, inputs or
     outputs.
@@ -385,11 +393,7 @@ def faults_of_lifecycle(lifecycle: Lifecycle) -> Iterator[str]:
         yield f"retries must be at least 0, found {lifecycle.retries}"
     if "\0" in lifecycle.setup:
         yield "setup has a NUL character; remove it"
-    if bool(lifecycle.requirements) != bool(lifecycle.requirements_digest):
-        yield "requirements needs the digest of its files; give the key to Group, which reads them"
-    for entry in lifecycle.install:
-        if not entry or "\0" in entry or entry.startswith("/"):
-            yield f"install cannot have {entry!r}; give a folder of the copy, such as '.'"
+    yield from _faults_of_environment(lifecycle)
     for path in lifecycle.outputs:
         if why := why_no_output(path):
             yield f"outputs cannot have {path!r}: {why}; give a relative path such as 'model.pt'"

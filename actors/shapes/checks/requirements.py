@@ -6,15 +6,13 @@ run may be using it.
 
 import os
 import re
-import tomllib
 from collections.abc import Container, Iterator
-from contextlib import suppress
 from pathlib import Path
-from typing import Any
 from urllib.parse import unquote
 
 from cluster_reconciler.executors import requirements
 from cluster_reconciler.executors.own_packages import entries
+from cluster_reconciler.executors.own_packages.declared import table_in, text_of
 from cluster_reconciler.executors.providers import extras
 from cluster_reconciler.executors.requirements import LOCK, OWN_CODE, PROJECT, UnusableRequirements
 from cluster_reconciler.executors.text import some
@@ -62,10 +60,10 @@ def checked_lines(file: str, variables: Container[str] = ()) -> list[str]:
 
 
 def _check_project(path: Path, variables: Container[str]) -> None:
-    project = _text(path)
-    lock = _text(path.with_name(LOCK))
-    of_poetry = _table(project, "tool", "poetry", "dependencies").keys() - {"python"}
-    has_packages = _table(project, "project").get("dependencies") or lock.count("[[package]]") > 1
+    project = text_of(path)
+    lock = text_of(path.with_name(LOCK))
+    of_poetry = table_in(project, "tool", "poetry", "dependencies").keys() - {"python"}
+    has_packages = table_in(project, "project").get("dependencies") or lock.count("[[package]]") > 1
     if of_poetry and not has_packages:
         cause = "its dependencies are in [tool.poetry], which uv does not read"
         raise UnusableRequirements(cause, f"{_USE_INSTALL}, or {_EXPORT_POETRY}")
@@ -85,11 +83,11 @@ def _outdated_packages(project: Path, variables: Container[str]) -> tuple[str, .
             raise UnusableRequirements(cause, extras.reinstall_advice()) from None
         raise
 
-    settings = _table(_text(project.with_name("uv.toml")))
+    settings = table_in(text_of(project.with_name("uv.toml")))
     no_sources = _NO_SOURCES in variables or bool(settings.get("no-sources"))
-    texts = _text(project), _text(project.with_name(LOCK))
+    texts = text_of(project), text_of(project.with_name(LOCK))
     for folder in entries.source_folders(str(project)):
-        member = folder.entry, _text(project.parent / folder.entry / PROJECT)
+        member = folder.entry, text_of(project.parent / folder.entry / PROJECT)
         if names := outdated_packages(*texts, no_sources=True, member=member):
             return tuple(f"{name} (of {folder.entry})" for name in names)
     return outdated_packages(*texts, no_sources=no_sources)
@@ -138,11 +136,11 @@ def _is_code_in(folder: Path, line: str, url_path: str) -> bool:
     """Return whether the folder has the source of the package that a line takes from Git."""
     repository = url_path.strip("/").removesuffix(".git")
     remote = rf"\[remote [^\[]*[:/]{re.escape(repository)}(\.git)?/?\n"
-    if re.search(remote, _text(folder / ".git/config")):
+    if re.search(remote, text_of(folder / ".git/config")):
         return True
     named = re.search(r"[#&]egg=([\w.-]+)", line) or re.match(r"([\w.-]+)(\[.*\])? *@", line)
     name = _as_module(named[1] if named else os.path.basename(repository))
-    if name == _as_module(str(_table(_text(folder / PROJECT), "project").get("name"))):
+    if name == _as_module(str(table_in(text_of(folder / PROJECT), "project").get("name"))):
         return True
     return any(os.path.exists(top / name / "__init__.py") for top in (folder, folder / "src"))
 
@@ -154,21 +152,3 @@ def _as_module(name: str) -> str:
 def _shown(line: str) -> str:
     """Quote a line without the login and query of its URL, which may be secret."""
     return "`" + re.sub(r"(?<=://)[^\s/]*@|\?[^\s#]*", "", line) + "`"
-
-
-def _text(path: Path) -> str:
-    """Return the text of a file, or "" if it is missing, unreadable or too large."""
-    with suppress(OSError):
-        if path.is_file() and path.stat().st_size <= requirements.BYTES_MAX:
-            return path.read_text("utf-8-sig", "replace")
-    return ""
-
-
-def _table(toml: str, *keys: str) -> dict[str, Any]:
-    """Return a nested table of a TOML text, or an empty one if there is none."""
-    with suppress(ValueError, LookupError, TypeError):
-        table = tomllib.loads(toml)
-        for key in keys:
-            table = table[key]
-        return {**table}
-    return {}

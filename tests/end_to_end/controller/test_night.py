@@ -1,6 +1,7 @@
 """The laptop is closed, and the run goes on."""
 
 import json
+import os
 import signal
 import subprocess
 from contextlib import contextmanager
@@ -12,10 +13,11 @@ from cluster_reconciler.executors.node.machine import descendants, read
 from tests.kits.clouds.cloud_clock import CENT_S, PATIENT, PRICE, CloudClock
 from tests.kits.clouds.fake_vast import KEY
 from tests.kits.clouds.vast_kit import project_at_vast
+from tests.kits.lab_project import write_lab
 from tests.kits.ssh.controller import laptop_in
 from tests.kits.waiting import until
 from tests.kits.webhook import webhook
-from tests.kits.wheels import wheel
+from tests.kits.wheels import UV, wheel
 
 pytestmark = pytest.mark.server
 
@@ -112,6 +114,33 @@ def test_the_software_of_results_comes_home(laptop):
         assert "tiny 1 (t-0) or 2 (t-1)" in " ".join(laptop(verb).said.split())
 
     assert "tiny==2" in laptop("origin", "--pins", "outputs/t-1").stdout
+
+
+@pytest.mark.proof
+def test_a_package_gets_the_laptops_version_and_only_an_edit_of_install_makes_it_stale(laptop):
+    def git(*words):
+        user = "-c", "user.name=a", "-c", "user.email=a@example.org"
+        subprocess.run(["git", *user, *words], cwd=laptop.project, check=True)
+
+    # given a tagged project, whose backend notes the version that it is given
+    write_lab(laptop.project / "code", needs=())
+    with open(laptop.project / "code/backend.py", "a") as backend:
+        backend.write("import os; os.system('echo $SETUPTOOLS_SCM_PRETEND_VERSION >version')")
+    git("init", "-q")
+    git("commit", "--allow-empty", "-qm", "first")
+    git("tag", "v2.5")
+    shape = 'name = "s"\ncontroller = "h0"\n[groups.t]\nprovider = "process"\ncopy = "code"\n'
+    shape += 'command = "cp version seen"\nrestart = "never"\noutputs = ["seen"]\n'
+    shape += f'env.PATH = "{os.path.dirname(UV)}:/usr/bin:/bin"\nenv.UV_OFFLINE = "1"\n'
+    laptop.write("cluster.toml", f'{shape}install = "."')
+
+    laptop("up")
+
+    assert (laptop.project / "outputs/t-0/seen").read_text() == "2.5\n"
+    git("commit", "--allow-empty", "-qm", "second")
+    assert "changed" not in laptop("plan").said
+    laptop.write("cluster.toml", shape)
+    assert "`install` has changed" in laptop("plan").said
 
 
 class TestSweepThatEndedWithoutTheLaptop:

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler.executors.providers.slurm.chain import FAILURES_FILE, FAILURES_MAX, Chain
+from tests.kits.lab_project import TRAIN, write_lab, write_wheels
 from tests.kits.schedulers.alice import PROGRAM, Alice
 from tests.kits.schedulers.box import HOME, HOST_LOCAL, UID
 from tests.kits.schedulers.slurm_cluster import CONFIG
@@ -293,6 +294,26 @@ def test_a_later_task_gets_the_requirements_that_up_has_read(alice):
 
     assert (alice.folder / "outputs/u-0/seen").read_text() == "tiny 1.0\n"
     assert "tiny==1.0" in alice("origin --pins outputs/u-0")
+
+
+@pytest.mark.proof
+def test_a_later_task_installs_the_folder_that_its_requirements_named_at_up(alice):
+    # given a second step, whose file has `-e .`
+    write_lab(alice.folder / "code")
+    write_wheels(alice.folder / "code/wheels")
+    (alice.folder / "code/r.txt").write_text("--no-index\n-f wheels\n-e .\n")
+    shutil.copy(UV, alice.own_programs / "uv")
+    later = "provider = 'cluster'\nafter = ['t']\nrestart = 'never'\ncopy = 'code'\n"
+    later += f"requirements = 'code/r.txt'\noutputs = ['model.pt']\ncommand = '{TRAIN}'\n"
+    up(alice, f"{TASKS.replace('count = 3', '')}[groups.u]\n{later}")
+
+    # when the file and the code are edited before a pass starts that step
+    (alice.folder / "code/r.txt").write_text("")
+    write_lab(alice.folder / "code", "second")
+    (alice.cluster.home / "go").touch()
+    alice("wait")
+
+    assert (alice.folder / "outputs/u-0/model.pt").read_text() == "first 1.0"
 
 
 SAVES_OFTEN = """
