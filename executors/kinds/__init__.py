@@ -98,3 +98,13 @@ def for_kind(key: str) -> str | None:
     names = [name for name, kind in built_in().items() if key in kind.provider_keys()]
     owners = " or ".join(filter(None, [", ".join(names[:-1]), *names[-1:]]))
     return f"this key is for kind {owners}" if owners else None
+
+
+def instead_of(key: str, kind: str) -> str | None:
+    """Return what to write in place of a `key` that the provider kind lacks, if there is a way."""
+    if key == "image" and kind in {"slurm", "ssh"}:
+        return (
+            'to run in a container there, give the group shell = "apptainer exec --nv IMAGE sh"; '
+            'see "Apptainer" in docs/reference/machines/slurm.md'
+        )
+    return None

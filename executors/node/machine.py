@@ -23,8 +23,15 @@ LAYER_FOLDER = "layer"
 """The folder in a node's folder that holds the packages of `install`."""
 LAYER_VARIABLE = "CLUSTER_RECONCILER_LAYER"
 """The variable by which the Python of a shared environment finds the node's layer."""
-_CONDA_VARIABLE = "_RECONCILER_CONDA_PREFIX"
-"""A copy of CONDA_PREFIX, which a login shell overwrites if it activates conda's `base`."""
+INHERITED_VARIABLE = "_RECONCILER_INHERITED"
+"""The variable that names those `PACKAGE_PATHS` in a local node's spec that are not its group's."""
+_R_PATHS = "R_LIBS", "R_LIBS_USER", "R_LIBS_SITE"
+PACKAGE_PATHS = "PYTHONPATH", *_R_PATHS
+_FIRST_R_LIBS = "_RECONCILER_R_LIBS"
+_HOST_PYTHONPATH = "_RECONCILER_HOST_PYTHONPATH"
+_OWN_PYTHONPATH = "_RECONCILER_OWN_PYTHONPATH"
+"""An environment's Python sorts its path by these two; see `environments/fittings.py`."""
+_POSIX_SHELLS = {"sh", "ash", "bash", "dash", "ksh", "zsh"}
 LEASE_VARIABLE = "CLUSTER_RECONCILER_LEASE"
 """The environment variable that marks all processes of a node.  Its value is the node's folder."""
 WORKDIR_FILE = "workdir"
@@ -70,7 +77,8 @@ def inherited_variables() -> dict[str, str]:
 def environment_of(folder: str) -> str:
     """Return the path of the Python environment of the node in `folder`, or "" if it has none."""
     path = os.fsdecode(read_file(os.path.join(folder, ENVIRONMENT_FILE)))
-    return path if path and (os.path.exists(f"{path}/bin/python") or _is_conda(path)) else ""
+    # The link may lead to a Python that exists only in the container of the node's shell.
+    return path if path and (os.path.lexists(f"{path}/bin/python") or _is_conda(path)) else ""
 
 
 def layer_of(folder: str) -> str:
@@ -94,45 +102,76 @@ def activated(
 ) -> dict[str, str]:
     """Return the variables `env` with a Python environment, if any, first on the PATH.
 
-    The variables of a conda environment outrank the host's, but not the node's `own`.
+    The environment's packages and variables outrank the host's, but not the node's `own`.
     """
     if not environment:
         return env
-    path = os.pathsep.join([f"{environment}/bin", *os.get_exec_path(env)])
-    env = {name: text for name, text in env.items() if name != LAYER_VARIABLE}
-    if layer:
-        env[LAYER_VARIABLE] = layer
-        path = f"{layer}/bin:{path}"
+    of_group = {*own} - {*env.get(INHERITED_VARIABLE, "").split()}
+    chosen = {name: text for name, text in env.items() if name in of_group}
     # With these, `uv run` takes the active environment as it is, whatever `.python-version` says.
     # UV_PROJECT_ENVIRONMENT would also let a job's `uv sync` change it under the other jobs.
-    of_uv = {"UV_NO_PROJECT": "1", "UV_PYTHON": "python"}
-    if not _is_conda(environment):
-        return {**of_uv, **env, "PATH": path, "VIRTUAL_ENV": environment}
-    variables = read_record(environment, "conda-meta/state").get("env_vars", {})
-    return {
-        **of_uv,
-        "PYTHONNOUSERSITE": "1",  # Packages in ~/.local would hide those of the environment.
-        **{name: text for name, text in env.items() if name not in {"VIRTUAL_ENV", "CONDA_SHLVL"}},
-        **{name: text for name, text in variables.items() if name not in own},
-        **dict.fromkeys(("CONDA_PREFIX", "CONDA_DEFAULT_ENV", _CONDA_VARIABLE), environment),
-        "PATH": path,
-    }
+    of_uv = {"UV_NO_PROJECT": "1", "UV_PYTHON": "python" if _is_conda(environment) else "any"}
+    active = {**of_uv, **env, "VIRTUAL_ENV": environment}
+    for name in LAYER_VARIABLE, INHERITED_VARIABLE, _FIRST_R_LIBS:
+        active.pop(name, None)
+    if _is_conda(environment):
+        variables = read_record(environment, "conda-meta/state").get("env_vars", {})
+        chosen.update((name, text) for name, text in variables.items() if name not in own)
+        active.setdefault("PYTHONNOUSERSITE", "1")  # ~/.local would hide the environment's.
+        active.update(chosen, CONDA_PREFIX=environment, CONDA_DEFAULT_ENV=environment)
+        for name in "VIRTUAL_ENV", "CONDA_SHLVL":
+            active.pop(name, None)
+    if os.path.isdir(library := f"{environment}/lib/R/library"):  # R itself looks there last.
+        active[_FIRST_R_LIBS] = _search_path(*map(chosen.get, _R_PATHS), library)
+        active["R_LIBS"] = _search_path(active[_FIRST_R_LIBS], env.get("R_LIBS"))
+    if layer:
+        active[LAYER_VARIABLE] = layer
+    active["PATH"] = ":".join([_programs_of(active), *os.get_exec_path(env)])
+    active[_HOST_PYTHONPATH] = env.get("PYTHONPATH", "")
+    active[_OWN_PYTHONPATH] = chosen.get("PYTHONPATH", "")
+    return active
 
 
-def path_prelude(shell: list[str]) -> str:
-    """Return what a command line must begin with to keep its Python environment first on the PATH.
+def _search_path(*entries: str | None) -> str:
+    return ":".join(filter(None, entries))
 
-    A login shell, such as `bash -l`, sets the PATH anew.
+
+def _prefix_variable(active: dict[str, str]) -> str:
+    return "VIRTUAL_ENV" if "VIRTUAL_ENV" in active else "CONDA_PREFIX"
+
+
+def _programs_of(active: dict[str, str]) -> str:
+    prefixes = active.get(LAYER_VARIABLE), active[_prefix_variable(active)]
+    return ":".join(f"{prefix}/bin" for prefix in prefixes if prefix)
+
+
+def path_prelude(shell: list[str], active: dict[str, str]) -> str:
+    """Return what a command line must begin with to keep what `activated` has returned in force.
+
+    A login shell, such as `bash -l`, sets the variables anew, and so does a container, such as
+    `apptainer exec IMAGE sh`.  The values are written out, since a container may drop them all.
     """
-    is_posix = len(shell) > 1 and os.path.basename(shell[0]) in {"sh", "bash", "dash", "ksh", "zsh"}
-    if not is_posix:
+    if len(shell) < 2 or _POSIX_SHELLS.isdisjoint(map(os.path.basename, shell)):
         return ""
-    conda = f"${{{_CONDA_VARIABLE}-}}"
-    return (
-        'PATH="${VIRTUAL_ENV:+$VIRTUAL_ENV/bin:}$PATH"; '
-        f'[ -z "{conda}" ] || export CONDA_PREFIX="{conda}" PATH="{conda}/bin:$PATH"; '
-        f'PATH="${{{LAYER_VARIABLE}:+${LAYER_VARIABLE}/bin:}}$PATH"; '
-    )
+    from shlex import quote  # noqa: PLC0415
+
+    names = _prefix_variable(active), LAYER_VARIABLE, _OWN_PYTHONPATH
+    exports = [f"{name}={quote(active[name])}" for name in names if name in active]
+    exports.append(f'{_HOST_PYTHONPATH}="${{PYTHONPATH-}}"')
+    prelude = f"export {' '.join(exports)}; "
+    first = {
+        "PATH": _programs_of(active),
+        "PYTHONPATH": active[_OWN_PYTHONPATH],
+        "R_LIBS": active.get(_FIRST_R_LIBS, ""),
+    }
+    for name, entries in first.items():
+        if entries:
+            prelude += f'[ "${{{name}-}}" = {quote(entries)} ] || '
+            prelude += f'export {name}={quote(entries)}"${{{name}:+:${name}}}"; '
+    for name in "UV_NO_PROJECT", "UV_PYTHON", "PYTHONNOUSERSITE":
+        if name in active:
+            prelude += f'[ "${{{name}+set}}" ] || export {name}={quote(active[name])}; '
+    return prelude
 
 
 def boot_id() -> str:

@@ -139,7 +139,7 @@ def _report_foreign_key(document: Document, path: Path, name: str, provider: Pro
     known = kinds.kind_of(provider.kind).group_keys
     near = next((key for key in known if key.rstrip("s") == name.rstrip("s")), None)
     wanted = f"a key for kind {provider.kind}"
-    remedy = None if near else hint
+    remedy = None if near else kinds.instead_of(name, provider.kind) or hint
     document.fault((*path, name), wanted, quoted(name), nearest=near, hint=remedy)
 
 

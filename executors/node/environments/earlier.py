@@ -29,7 +29,6 @@ def take_over(link: str, packed: str, name: str, lent: dict[str, str], flags: st
                 os.unlink(link)
             return
     with suppress(OSError):  # It is still of use on a disk that is full.
-        pip_uv.cover_old_uv(folder)
         requested = pip_uv.requested(files, name)
         software.write_report(folder, installer.python_version(folder), requested)
 

@@ -17,6 +17,7 @@ import os
 import sys
 import zlib
 
+from cluster_reconciler.executors.node.environments import fittings
 from cluster_reconciler.executors.node.environments.marker import BuildFailed, is_complete
 from cluster_reconciler.executors.node.environments.sites import (
     FRAMEWORKS,
@@ -50,6 +51,9 @@ def main(
     of pip and uv that come from the group's `env`.
     """
     os.environ.setdefault(TOOLS_VARIABLE, os.path.join(home, "tools"))
+    if flags == fittings.ONLY_UV:
+        fittings.link_uv(result)
+        return
     lent = installed() if "lends" in flags else {}
     if not FRAMEWORKS.intersection(lent):
         lent = {}
@@ -73,6 +77,7 @@ def main(
             os.makedirs(home, 0o700, exist_ok=True)
             secrets = [os.environ.get(variable, "") for variable in hidden]
             build_once(link, lambda at: _build(at, packed, name, lent, flags), secrets)
+        fittings.fit(os.path.realpath(link), is_shared="pip" not in flags)
         with open(result, "wb") as file:
             file.write(os.fsencode(os.path.realpath(link)))
     except (BuildFailed, OSError) as error:

@@ -27,13 +27,18 @@ def is_complete(link: str) -> bool:
 
 def packages_in(folder: str) -> bytes:
     """Return the names and versions of an environment's packages."""
-    pythons = (name for name in _names_in(f"{folder}/lib") if not name.startswith("lib"))
-    sites = (f"{folder}/lib/{python}/site-packages" for python in pythons)
-    names = (name for path in sites for name in _names_in(path))
+    names = (name for path in sites_of(folder) for name in os.listdir(path))
     endings = ".dist-info", ".egg-info", ".egg-link", ".egg"
     packages = [name for name in names if name.endswith(endings)]
     packages += (name for name in _names_in(f"{folder}/conda-meta") if name.endswith(".json"))
     return os.fsencode("\n".join(sorted(packages)))
+
+
+def sites_of(folder: str) -> list[str]:
+    """Return the folders with an environment's Python packages."""
+    pythons = (name for name in _names_in(f"{folder}/lib") if not name.startswith("lib"))
+    sites = (f"{folder}/lib/{python}/site-packages" for python in pythons)
+    return [*filter(os.path.isdir, sites)]
 
 
 def _names_in(folder: str) -> list[str]:

@@ -19,13 +19,6 @@ from cluster_reconciler.executors.node.environments.software import normalised
 from cluster_reconciler.executors.node.environments.tools import NO_INSTALLER, find_uv, provide_uv
 
 NO_PIP = "the environment of `requirements` has no pip; add pip or the package to that file"
-_UV_WITHOUT_PROJECT = """#!/bin/sh
-case "$UV_NO_PROJECT $* " in
-*" --no-project "*) ;;
-"1 run "*) shift; set -- run --no-project "$@" ;;
-esac
-exec {uv} "$@"
-"""
 
 
 def build(folder: str, name: str, lent: dict[str, str], flags: str) -> None:
@@ -41,7 +34,6 @@ def build(folder: str, name: str, lent: dict[str, str], flags: str) -> None:
         with suppress(BuildFailed):  # Debian may lack ensurepip, and `uv pip` works without it.
             _run(python, "-m", "ensurepip", "--default-pip")
     _cover_pip(folder, uv)
-    cover_old_uv(folder)
 
 
 def _install_project(folder: str, uv: str, lent: dict[str, str], flags: str) -> None:
@@ -76,20 +68,6 @@ def _install_file(folder: str, name: str, uv: str | None, lent: dict[str, str], 
 
 def _run(*words: str) -> None:
     installer.run(*words, advise=advice.on_python_or_network)
-
-
-def cover_old_uv(folder: str) -> None:
-    """Make `uv run` use the environment, also with uv before 0.11.8, which lacks UV_NO_PROJECT."""
-    uv = find_uv()
-    program = Path(folder, "bin/uv")
-    if not uv or program.exists():
-        return
-    usage = subprocess.run([uv, "help", "run"], capture_output=True, check=False).stdout
-    if b"--no-project" in usage and b"UV_NO_PROJECT" not in usage:
-        draft = program.with_suffix(f".{os.urandom(4).hex()}")  # Nodes may be using the folder.
-        draft.write_text(_UV_WITHOUT_PROJECT.format(uv=shlex.quote(uv)))
-        draft.chmod(0o755)
-        draft.replace(program)
 
 
 def requested(files: dict[str, bytes], name: str) -> set[str]:

@@ -42,6 +42,7 @@ from cluster_reconciler.executors.node.machine import (
     inherited_variables,
     launcher_of,
     layer_of,
+    path_prelude,
     read_record,
 )
 
@@ -262,9 +263,13 @@ def _become(order: ExecOrder, streams: list[int], key: str) -> NoReturn:
             signal.signal(number, signal.SIG_DFL)
         os.chdir(order["work"])  # Again, because entering a namespace leaves it.
         shell, *arguments = order["words"]
-        launcher = launcher_of(environment_of(order["folder"]))
-        words = [*map(os.fsencode, launcher), os.path.expanduser(shell), *arguments]
+        environment = environment_of(order["folder"])
         env = {**_environment(order), EXEC_VARIABLE: key}
+        if environment and arguments[-2:-1] == [b"-c"]:
+            prelude = path_prelude([*map(os.fsdecode, order["words"][:-2])], env)
+            arguments[-1] = os.fsencode(prelude) + arguments[-1]
+        launcher = launcher_of(environment)
+        words = [*map(os.fsencode, launcher), os.path.expanduser(shell), *arguments]
         os.execvpe(words[0], words, env)  # noqa: S606
     except (OSError, ValueError) as error:
         # No repr: that of an encoding error shows the secret that could not be encoded.

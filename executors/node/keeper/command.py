@@ -13,6 +13,7 @@ from contextlib import suppress
 from functools import lru_cache
 
 from cluster_reconciler.executors.node.containment import Processes
+from cluster_reconciler.executors.node.keeper.damage import damage_hint
 from cluster_reconciler.executors.node.keeper.presence import Presence
 from cluster_reconciler.executors.node.keeper.streams import (
     ESCAPE,
@@ -44,19 +45,27 @@ LOST_A_PROCESS = "exited with code 0, but one of its processes ran out of memory
 KILLED = 128 + signal.SIGKILL
 EMPTY_FOLDER = "a node starts in an empty folder, unless its group has `copy` or `workdir`"
 PARTIAL_COPY = "`copy` leaves out what git ignores and what matches `outputs`"
-LACKS_AN_ENVIRONMENT = 'requirements = "requirements.txt" gives nodes a `python` with your packages'
+LACKS_AN_ENVIRONMENT = (
+    'requirements = "requirements.txt" gives nodes a `python` with your packages, '
+    'and install = "." your own package'
+)
+LACKS_A_DEPENDENCY = (
+    "add it to your package's dependencies or to `requirements`, "
+    'or name its extra, as in install = ".[train]"'
+)
 LACKS_A_PACKAGE = (
     "if it is a package, add it to the file that `requirements` names; "
-    'for your own code in src/, set env.PYTHONPATH = "src"'
+    'for your own code, set install = "." or env.PYTHONPATH = "src"'
 )
 _OF_PYTHON = (
-    r"(i?python[\d.]*|pip3?|torchrun|accelerate|deepspeed|jupyter(-\w+)?|papermill|pytest|ray"
-    r"|tensorboard|wandb|mlflow|hf|huggingface-cli|vllm|uvicorn|gunicorn|streamlit)"
+    r"(i?python[\d.]*|pip3?|uv|torchrun|accelerate|deepspeed|jupyter(-\w+)?|papermill|pytest"
+    r"|ray|tensorboard|wandb|mlflow|hf|huggingface-cli|vllm|uvicorn|gunicorn|streamlit)"
 )
 _PYTHON_FAULT = (
     rf"No module named|(?<![\w.-]){_OF_PYTHON}: ([Cc]ommand )?not found"
     rf"|(command not found|Unknown command): {_OF_PYTHON}$"  # zsh and fish
     rf"|env: \W?{_OF_PYTHON}\W?: No such file"
+    r"|PackageNotFoundError"
 )
 
 _KILL_COUNTS = {
@@ -86,6 +95,8 @@ class Shell:
         """The program that starts the shell, if its environment needs one."""
         self.prelude = ""
         """The text that each command line begins with."""
+        self.shared_environment = ""
+        """The environment that is searched for lost files after a failure."""
 
     def choose(self, program: list[str]) -> bool:
         """Select `program` as the shell.  Return False if it is not found on the node's PATH."""
@@ -112,6 +123,7 @@ class Command:
         leaves_folder = line.lstrip("( \t\n").split()[:1] == ["cd"]
         self._files_hint = "" if leaves_folder else shell.files_hint
         self._python_hint = shell.python_hint
+        self._shared_environment = shell.shared_environment
         self.begun, self._ended = time.monotonic(), NEVER
         self._last: deque[str] = deque(maxlen=LAST_LINES)
         self._last_error = ""
@@ -182,27 +194,31 @@ class Command:
         for pipe in self._pipes:
             pipe.close()
 
-    def cause(self) -> str:
+    def cause(self, *, ends_node: bool = False) -> str:
         """Describe how the command ended.  Unless a signal killed it, quote its last line of
-        output, which usually says why.
+        output, which usually says why.  `ends_node` allows the slow search for lost files.
         """
         assert self.code is not None, "it has not ended"
         if self._memory_fault or self.code < 0:
             return self._memory_fault or how_it_ended(self.code)
-        return exited(self.code, self.ran(), self.last_words())
+        damage = ""
+        if ends_node and self.code and self._shared_environment:
+            damage = damage_hint(self._shared_environment, self.last_error())
+        return exited(self.code, self.ran(), self.last_words(damage))
 
-    def last_words(self) -> str:
+    def last_words(self, hint: str = "") -> str:
         """Return a line of the command's output to quote in an error message, normally the last
         line of stderr, or else of stdout.
 
-        Absolute paths under the working folder are shortened to relative ones.
+        Absolute paths under the working folder are shortened to relative ones.  `hint` replaces the
+        advice that the line would get.
         """
         self.drain()
         lines = [as_terminal_shows(text).strip() for text in (*self._last, self._last_error)]
         line = last_words_in(lines, self._line)
         words = shortened(line.replace(f"{self._directory}/", ""), QUOTED_MAX)
-        if re.search(_PYTHON_FAULT, line):
-            return f"{words}; {self._python_hint}"
+        if hint or re.search(_PYTHON_FAULT, line):
+            return f"{words}; {hint or self._python_hint}"
         misses_a_file = "No such file" in line or ("./" in line and "not found" in line)
         return f"{words}; {self._files_hint}" if misses_a_file and self._files_hint else words
 

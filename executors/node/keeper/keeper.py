@@ -338,7 +338,7 @@ class Keeper:
                 late = verify_timed_out(limit, check.last_words())
                 raise Over("check", check.with_details(late))
             if check.code != 0:
-                raise Over("check", check.with_details(f"`verify` {check.cause()}"))
+                raise Over("check", check.with_details(f"`verify` {check.cause(ends_node=True)}"))
             check.drain()
             self._of_verify = self._processes.living()
 
@@ -524,7 +524,7 @@ class Keeper:
             output.drain()
         if command.code == 0 and self._may_end:
             return how_it_ended(0)
-        return command.with_details(command.cause())
+        return command.with_details(command.cause(ends_node=True))
 
     def _begin_stop(self) -> None:
         """Take the first step of stopping the node: either run the user's `before_stop` hook, or

@@ -8,7 +8,12 @@ import shlex
 import zlib
 from contextlib import suppress
 
-from cluster_reconciler.executors.node.keeper.command import LACKS_A_PACKAGE, Shell
+from cluster_reconciler.executors.node.environments.marker import is_environment
+from cluster_reconciler.executors.node.keeper.command import (
+    LACKS_A_DEPENDENCY,
+    LACKS_A_PACKAGE,
+    Shell,
+)
 from cluster_reconciler.executors.node.keeper.logs import write_atomically
 from cluster_reconciler.executors.node.keeper.presence import TASK_PREFIX
 from cluster_reconciler.executors.node.machine import (
@@ -59,6 +64,9 @@ def is_at_hand(spec: Spec) -> bool:
     found = environment_of(spec["folder"])
     if not found or spec.get("is_setup"):
         return False
+    may_be_container = len(spec.get("shell", ())) > 1
+    if not may_be_container and not is_environment(found):
+        return False  # Its Python is gone.
     name = os.path.basename(found)
     if os.path.exists(f"{found}/software.json"):
         return name.startswith(f"{_digest(spec)}-")
@@ -108,8 +116,9 @@ def activate(shell: Shell, spec: Spec) -> None:
     environment = environment_of(spec["folder"])
     shell.env = activated(shell.env, environment, spec["env"], layer_of(spec["folder"]))
     shell.launcher = launcher_of(environment)
-    shell.prelude = path_prelude(shell.program)
-    shell.python_hint = LACKS_A_PACKAGE
+    shell.prelude = path_prelude(shell.program, shell.env) if environment else ""
+    shell.shared_environment = "" if spec["environment"].get("is_private") else environment
+    shell.python_hint = LACKS_A_DEPENDENCY if layer_of(spec["folder"]) else LACKS_A_PACKAGE
 
 
 def forget(folder: str) -> None:

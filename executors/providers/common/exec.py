@@ -10,7 +10,6 @@ from msgspec import Struct
 from cluster_reconciler.executors.inside import Connect, Read, Request, Run, Sync, Write
 from cluster_reconciler.executors.node.exec.client import ExecOrder
 from cluster_reconciler.executors.node.frames import SIZE, FrameKind, framed
-from cluster_reconciler.executors.node.machine import path_prelude
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.keeper_program import exec_program
@@ -32,8 +31,6 @@ class Setting(Struct, frozen=True):
     """A warning to print before an `exec` command runs, such as that the node's variables are
     missing.
     """
-    prelude: str = ""
-    """The text that each command line begins with."""
 
     @classmethod
     def of(cls, spec: Spec | None) -> "Setting":
@@ -47,8 +44,7 @@ class Setting(Struct, frozen=True):
             return cls(
                 note="`env` is not set: this reconciler has not started the node's command\n"
             )
-        shell = spec.get("shell", [])
-        return cls(spec["env"], shell, prelude=path_prelude(shell) if "environment" in spec else "")
+        return cls(spec["env"], spec.get("shell", []))
 
     def arguments(self, run: Run) -> list[str]:
         """Return the arguments with which the node's shell runs the command.
@@ -56,7 +52,7 @@ class Setting(Struct, frozen=True):
         The shell is used because it may set up an environment, as `bash -l` does.
         """
         if run.words:
-            return ["-c", f"{self.prelude}exec " + shlex.join(map(os.fsdecode, run.words))]
+            return ["-c", "exec " + shlex.join(map(os.fsdecode, run.words))]
         return [] if self.shell else ["-c", _USERS_SHELL]
 
     def variables(self, run: Run) -> dict[str, str]:

@@ -358,3 +358,29 @@ def test_uv_run_uses_the_environment_with_a_uv_that_lacks_the_variable_for_that(
     done = host.run(line, activated(host.env, str(built), ()))
 
     assert done.stdout == f"{built}\ntiny 1.0\n", done.stderr
+
+
+def test_an_environment_of_an_earlier_release_outranks_the_login_without_a_new_build(host):
+    # given an environment of release 0.7.0, and a login with another `tiny`
+    module = "cluster_reconciler.executors.providers.common.keeper_program"
+    words = sys.executable, "-c", f"import {module} as old; print(old.environment_program())"
+    program = subprocess.check_output(words, cwd=released_build("70417f11"), text=True)
+    built = host.build("tiny", program=program)
+    (host.folder / "login").mkdir()
+    (host.folder / "login/tiny.py").write_text("def main(): print('of the login')")
+    env = activated({**host.env, "PYTHONPATH": f"{host.folder}/login"}, str(built), ())
+    assert host.run("tiny", env).stdout == "of the login\n"
+
+    assert host.build("tiny") == built
+
+    assert host.run("tiny", env).stdout == "tiny 1.0\n"
+
+
+@pytest.mark.parametrize(("own", "first"), [((), ""), (["R_LIBS_USER"], "/user:")])
+def test_the_library_of_r_comes_after_the_groups_and_before_the_hosts(tmp_path, own, first):
+    (tmp_path / "conda-meta").mkdir()
+    (tmp_path / "lib/R/library").mkdir(parents=True)
+
+    env = activated({"R_LIBS": "/host", "R_LIBS_USER": "/user"}, str(tmp_path), own)
+
+    assert env["R_LIBS"] == f"{first}{tmp_path}/lib/R/library:/host"

@@ -1,0 +1,63 @@
+"""Finds out after a failure whether an environment has lost files, as on a disk that is purged."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import time
+from contextlib import suppress
+
+from cluster_reconciler.executors.node.environments.marker import sites_of
+from cluster_reconciler.executors.node.machine import names_in, read_record, read_text
+
+SEARCH_S = 2.0
+"""The longest search.  The keeper answers nobody meanwhile, and a shared disk may be slow."""
+
+
+def damage_hint(environment: str, error: str) -> str:
+    """Return how to build the environment anew if it has lost a file, or else ""."""
+    with suppress(OSError):
+        if lost := _lost_file(environment, error):
+            name = os.path.relpath(lost, environment).rpartition("site-packages/")[2]
+            return (
+                f"its environment has lost files, such as {name}; to have it built anew, run "
+                f"`rm -rf {shlex.quote(environment)}` on {os.uname().nodename}"
+            )
+    return ""
+
+
+def _lost_file(environment: str, error: str) -> str:
+    """Return a file that was installed and is missing.  The packages in `error` come first."""
+    until = time.monotonic() + SEARCH_S
+    of_conda = f"{environment}/conda-meta"
+    if not os.path.isdir(of_conda) and not os.path.exists(f"{environment}/pyvenv.cfg"):
+        return f"{environment}/pyvenv.cfg"
+    packages = [(of_conda, name) for name in names_in(of_conda) if name.endswith(".json")]
+    for site in sites_of(environment):
+        packages += ((site, name) for name in names_in(site) if name.endswith(".dist-info"))
+    packages.sort(key=lambda package: package[1].partition("-")[0].lower() not in error.lower())
+    for folder, name in packages:
+        files_of = _files_of_conda if folder == of_conda else _files_of_wheel
+        for path in files_of(folder, name):
+            if time.monotonic() > until:
+                return ""
+            if not path.endswith(".pyc") and not os.path.lexists(path):
+                return path
+    return ""
+
+
+def _files_of_wheel(site: str, name: str) -> list[str]:
+    is_in_venv = os.path.exists(f"{site}/../../../pyvenv.cfg")
+    if not is_in_venv and read_text(f"{site}/{name}/INSTALLER") not in {"pip", "uv"}:
+        return []  # The RECORD of a conda package tells of the machine that has built it.
+    files = re.findall(r'(?m)^([^",\n]+),', read_text(f"{site}/{name}/RECORD"))
+    return [os.path.join(site, file) for file in files or [f"{name}/RECORD"]]
+
+
+def _files_of_conda(records: str, name: str) -> list[str]:
+    environment = os.path.dirname(records)
+    files = [f"{environment}/{file}" for file in read_record(records, name).get("files", ())]
+    metadata = re.findall(r"(?m)^.*?\.(?:dist|egg)-info", "\n".join(files))
+    is_replaced_by_pip = not all(map(os.path.exists, metadata))
+    return [] if is_replaced_by_pip else files

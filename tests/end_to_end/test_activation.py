@@ -1,0 +1,155 @@
+"""A job runs with its environment's packages and with uv, whatever the host's login has set."""
+
+import re
+import subprocess
+import zipfile
+
+import pytest
+
+from cluster_reconciler.actors.cli.exit_codes import JOBS_FAILED
+from tests.kits.node_python import node_python
+from tests.kits.ssh.hosts import QUICK, Lab
+from tests.kits.wheels import UV, wheel, write_requirements
+
+pytestmark = [pytest.mark.process, pytest.mark.server]
+
+REPORT = "python -c 'import tiny, other; print(tiny.VERSION, other.VERSION)' >seen"
+PROJECT = '[project]\nname = "mine"\nversion = "1"\nrequires-python = ">=3.8"\n'
+
+
+@pytest.fixture(autouse=True)
+def host(user, monkeypatch):
+    """An SSH host with uv beside its PATH, whose login has a PYTHONPATH with `tiny` and `other`."""
+    home = user.folder
+    write_requirements(home)
+    for folder in "login", "profile", "own":
+        (home / folder).mkdir()
+        (home / folder / "tiny.py").write_text(f"VERSION = {folder!r}")
+        (home / folder / "other.py").write_text(f"VERSION = {folder!r}")
+    (home / "own/other.py").unlink()
+    (home / ".profile").write_text("export PYTHONPATH=~/profile VIRTUAL_ENV=/usr PATH=/usr/bin\n")
+    (home / ".local/bin").mkdir(parents=True)
+    (home / ".local/bin/uv").symlink_to(UV)
+    (home / "code").mkdir()
+    monkeypatch.setenv("SSH_AUTH_SOCK", "")
+    monkeypatch.setenv("PYTHONPATH", f"{home}/login")
+    with Lab(home / "lab", QUICK) as lab:
+        lab.host(f"Match all\nSetEnv PYTHONPATH={home}/login HOME={home}")
+        yield
+
+
+def write(user, **groups):
+    text = (
+        'name = "job"\n[providers.lab]\nkind = "ssh"\nhosts = ["h0"]\nslots = 8\n'
+        f'ssh_config = "lab/config"\nstate_dir = "{user.folder}/far"\n'
+    )
+    for name, keys in groups.items():
+        text += (
+            f'[groups.{name}]\nrequirements = "requirements.txt"\ncopy = "code"\n{keys}\n'
+            f'restart = "never"\noutputs = ["seen"]\nenv.HOME = "{user.folder}"\n'
+            'env.PATH = "/usr/bin:/bin"\nenv.PIP_CONFIG_FILE = "/dev/null"\n'
+        )
+        text += "" if "provider" in keys else 'provider = "lab"\n'
+    (user.folder / "cluster.toml").write_text(text)
+
+
+def seen(user):
+    files = user.folder.glob("outputs/*-0/seen")
+    return {file.parent.name.removesuffix("-0"): file.read_text().strip() for file in files}
+
+
+def test_packages_come_from_the_group_then_from_the_environment_then_from_the_host(user):
+    job = f'command = "{REPORT}"\n'
+    write(
+        user,
+        plain=job,
+        login=f'{job}shell = "bash -l"',
+        wrapped=f'{job}shell = "env -i HOME={user.folder} PIP_CONFIG_FILE=/dev/null sh -l"',
+        own=f'{job}shell = "bash -l"\nenv.PYTHONPATH = "{user.folder}/own"',
+        inline=f'command = "PYTHONPATH=~/own:$PYTHONPATH {REPORT}"',
+        local=f'{job}provider = "process"\ninherit_env = true',
+    )
+
+    user("up")
+
+    assert seen(user) == {
+        "plain": "1.0 login",
+        "login": "1.0 profile",
+        "wrapped": "1.0 profile",
+        "own": "own profile",
+        "inline": "own login",
+        "local": "1.0 login",
+    }
+
+
+def test_exec_has_the_same_packages_behind_a_login_shell(user):
+    write(user, w='command = "sleep 300"\nshell = "bash -l"')
+    user("up -d --wait")
+
+    assert "tiny 1.0" in user("exec w-0 -- tiny")
+    user("down")
+
+
+def test_uv_sync_and_uv_run_work_and_leave_the_shared_environment_alone(user):
+    # given a project that does not need `tiny`, so that a sync would remove it
+    (user.folder / "code/pyproject.toml").write_text(PROJECT)
+    (user.folder / "code/job.sh").write_text(
+        "export UV_OFFLINE=1\nuv sync\n.venv/bin/python -V\nuv -q sync --active\n"
+        f"UV_PROJECT_ENVIRONMENT=$VIRTUAL_ENV uv sync\n~/.local/bin/uv sync\nuv run {REPORT}\n"
+    )
+    write(user, w='command = "sh -e job.sh"')
+
+    user("up")
+
+    assert seen(user) == {"w": "1.0 login"}
+
+
+def test_a_host_without_uv_needs_an_index_only_for_a_job_that_calls_it(user):
+    # given a host without uv, and an index without it
+    (user.folder / ".local/bin/uv").unlink()
+    keys = (
+        f'env.PIP_NO_INDEX = "1"\nenv.PIP_FIND_LINKS = "{user.folder}/index"\n'
+        f'env.CLUSTER_RECONCILER_PYTHON = "{node_python()}"\n'
+    )
+    write(user, plain=f'{keys}command = "{REPORT}"', uv=f'{keys}command = "uv run {REPORT}"')
+    assert "uv could not be installed" in " ".join(user("up", JOBS_FAILED).split())
+    assert seen(user)["plain"] == "1.0 login"
+
+    # when the index gets uv
+    with zipfile.ZipFile(wheel(user.folder / "made", "uv")) as made:
+        (user.folder / "index").mkdir()
+        with zipfile.ZipFile(user.folder / "index/uv-1.0-py3-none-any.whl", "w") as offered:
+            for name in "METADATA", "WHEEL", "RECORD":
+                offered.writestr(f"uv-1.0.dist-info/{name}", made.read(f"uv-1.0.dist-info/{name}"))
+            offered.write(UV, "uv-1.0.data/scripts/uv")
+    user("up")
+
+    # then the job has it, and its output has nothing of the installation
+    assert seen(user)["uv"] == "1.0 login"
+
+
+@pytest.mark.parametrize(
+    "lost",
+    [
+        "lib/*/*/tiny.py",
+        pytest.param("bin/tiny", marks=pytest.mark.proof),
+        pytest.param("pyvenv.cfg", marks=pytest.mark.proof),
+    ],
+)
+def test_a_failure_names_the_way_to_build_a_purged_environment_anew(user, lost):
+    # given an environment, which a failure of the job itself does not bring under suspicion
+    write(user, w='command = "python -m absent"')
+    said = " ".join(user("up", JOBS_FAILED).split())
+    assert 'install = "."' in said and "rm -rf" not in said
+
+    # when it loses a file
+    next(user.folder.glob(f"far/**/environments/*/{lost}")).unlink()
+    write(user, w='command = "tiny >seen"\nenv.PYTHONPATH = ""')
+    said = " ".join(user("up", JOBS_FAILED).split())
+
+    # then the failure's advice helps
+    assert "has lost files" in said and "add it to" not in said
+    advice = re.search(rf"`(rm -rf {re.escape(str(user.folder))}/far/\S+)`", said)
+    subprocess.run(advice[1].split(), check=True)
+    user("up")
+    assert seen(user) == {"w": "tiny 1.0"}
