@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterable
+from configparser import Error, RawConfigParser
 from contextlib import suppress
 from pathlib import Path
 
@@ -20,11 +21,17 @@ _UV_RULE = (
     r"|TORCH_BACKEND)"
 )
 _SOURCE_IN_A_FILE = (
-    r"(?mi)^\s*(\[\[(pip\.)?index\]\]"
+    r"(?mi)^\s*(\[\[(tool\.uv\.)?(pip\.)?index\]\]"
     r"|(pip\.)?((extra.)?index(.url)?|find.links|no.index)\s*[=:](?!\s*false))"
 )
+_DEFAULT_IN_A_FILE = r"(?m)^\s*((default|no-index) *= *true|index-url *=)"
 _REFUSED_BY_UV = r"-e\S*|--(editable|config-settings|global-option|all-releases|only-final)"
 _IGNORED_BY_UV = r"--(pre|prefer-binary|require-hashes|trusted-host|use-feature)"
+_PASSED_OR_HARMLESS = (
+    r"(extra-)?index-url|find-links|cert|constraint|config-file|(default-)?timeout|retries|user"
+    r"|(no-)?cache-dir|disable-pip-version-check|root-user-action|break-system-packages|no-input"
+    r"|progress-bar|quiet|verbose|no-color|no-warn-.*|require-v(irtual)?env"
+)
 _COUNTERPARTS = {
     "PIP_INDEX_URL": ("UV_DEFAULT_INDEX", "UV_INDEX_URL"),
     "PIP_EXTRA_INDEX_URL": ("UV_INDEX", "UV_EXTRA_INDEX_URL"),
@@ -62,6 +69,54 @@ def settings_for_pip(flags: str) -> dict[str, str]:
     return settings
 
 
+def can_uv_follow_pip(flags: str) -> bool:
+    """Return whether `as_for_uv` can pass on all the settings of pip that count."""
+    if _configured(flags) == "uv":
+        return True
+    return all(re.fullmatch(_PASSED_OR_HARMLESS, name) for name in _settings_of_pip())
+
+
+def as_for_uv(sources: str, flags: str) -> tuple[str, dict[str, str]]:
+    """Return the lines of a requirements file and the variables with which uv looks where the
+    configured installer would.  `sources` has the options of the user's own files.
+    """
+    of_pip = _settings_of_pip()
+    env = dict(os.environ)
+    if "cert" in of_pip:
+        env.setdefault("SSL_CERT_FILE", os.path.expanduser(of_pip["cert"]))
+    of_project = ["uv.toml", "pyproject.toml"]
+    if _configured(flags) != "pip" or _names_a_source(of_project, _DEFAULT_IN_A_FILE):
+        return sources, env
+    env = {name: text for name, text in env.items() if not re.fullmatch(_UV_SOURCE, name)}
+    if not _names_a_source(of_project):
+        env.setdefault("UV_INDEX_STRATEGY", "unsafe-best-match")  # That is how pip chooses.
+        if _names_a_source(_files_of_uv()):
+            env["UV_CONFIG_FILE"] = os.devnull
+    if "constraint" in of_pip:
+        env.setdefault("UV_BUILD_CONSTRAINT", " ".join(of_pip["constraint"].split()))
+    options = ["find-links"]
+    if not re.search(r"(?m)^ *(-i|--index-url|--no-index)", sources):  # It replaces all others.
+        options += "index-url", "extra-index-url"
+    for option in options:
+        for place in map(os.path.expanduser, of_pip.get(option, "").split()):
+            # uv fails on a missing folder, where pip only warns.
+            if option != "find-links" or "://" in place or os.path.exists(place):
+                sources += f"--{option} {place}\n"
+    return sources, env
+
+
+def _settings_of_pip() -> dict[str, str]:
+    """Return what the files and variables tell `pip install`, by the names of its options."""
+    files = RawConfigParser(strict=False)
+    try:
+        files.read(map(os.path.expanduser, reversed(_files_of_pip())), "utf-8")
+    except (Error, UnicodeError):
+        return {"unreadable": "1"}
+    pairs = [pair for name in ("global", "install") if name in files for pair in files.items(name)]
+    pairs += ((name[4:], text) for name, text in os.environ.items() if name.startswith("PIP_"))
+    return {name.lower().replace("_", "-"): text for name, text in pairs if text}
+
+
 def _values_of(variable: str) -> list[str]:
     """Split a variable of uv, and drop the names that it may give to indexes."""
     values = os.environ.get(variable, "").split("," if variable == "UV_FIND_LINKS" else None)
@@ -89,21 +144,23 @@ def _is_set(pattern: str, names: Iterable[str]) -> bool:
     return any(re.fullmatch(pattern, name) and os.environ.get(name) for name in names)
 
 
-def _names_a_source(paths: list[str]) -> bool:
+def _names_a_source(paths: list[str], pattern: str = _SOURCE_IN_A_FILE) -> bool:
     for path in paths:
         with suppress(OSError):
             text = Path(os.path.expanduser(path)).read_text("utf-8", "replace")
-            if re.search(_SOURCE_IN_A_FILE, text):
+            if re.search(pattern, text):
                 return True
     return False
 
 
 def _files_of_pip() -> list[str]:
+    """Return pip's files, each before those that it outranks."""
     named = os.environ.get("PIP_CONFIG_FILE", "")
     if named == os.devnull:
         return []
     of_macos = "~/Library/Application Support/pip/pip.conf"
-    return [named, "/etc/pip.conf", "~/.pip/pip.conf", of_macos, *_in_xdg_folders("pip/pip.conf")]
+    of_user, *of_system = _in_xdg_folders("pip/pip.conf")
+    return [named, of_user, of_macos, "~/.pip/pip.conf", "/etc/pip.conf", *reversed(of_system)]
 
 
 def _files_of_uv() -> list[str]:

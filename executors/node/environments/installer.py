@@ -5,16 +5,20 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import zlib
 from base64 import b64decode
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from cluster_reconciler.executors.node.environments.advice import on_network
+from cluster_reconciler.executors.node.environments.backend_errors import cause_in
 from cluster_reconciler.executors.node.environments.marker import BuildFailed
 from cluster_reconciler.executors.node.environments.progress import LATEST
+from cluster_reconciler.executors.node.environments.sites import LAYER_VARIABLE
 
 ERROR_LINES = 6
 _ASIDE = "ERROR: Ignored the following|\u2502.*(would require|can be installed;)$"
@@ -28,8 +32,44 @@ def files_in(packed: str) -> dict[str, bytes]:
     return {path: b64decode(content) for path, content in files.items()}
 
 
-def unpack(packed: str, name: str, folder: str) -> None:
-    """Write the packed files to `folder`.  Raises BuildFailed."""
+def files_here() -> dict[str, bytes]:
+    """Return the contents of the files in the current folder by name."""
+    return {path.name: path.read_bytes() for path in Path().iterdir() if path.is_file()}
+
+
+def text_of(path: str) -> str:
+    """Return the text of a file, or "" if it cannot be read."""
+    with suppress(OSError):
+        return Path(path).read_text("utf-8", "replace")
+    return ""
+
+
+@contextmanager
+def among_files(packed: str, name: str, folder: str) -> Iterator[None]:
+    """Work in a new `folder` with the packed files.  Raises BuildFailed.
+
+    Afterwards it is removed, and the current folder and the variables are as they were.
+    """
+    variables = dict(os.environ)
+    origin = os.getcwd()
+    shutil.rmtree(folder, ignore_errors=True)
+    os.mkdir(folder, 0o700)
+    try:
+        if name:
+            _unpack(packed, name, folder)
+        # What only this group's variables make importable must not count as installed.
+        os.environ.pop("PYTHONPATH", None)
+        os.environ.pop(LAYER_VARIABLE, None)
+        os.chdir(folder)
+        yield
+    finally:
+        os.chdir(origin)
+        os.environ.clear()
+        os.environ.update(variables)
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+def _unpack(packed: str, name: str, folder: str) -> None:
     files = files_in(packed)
     if not files:
         raise BuildFailed(f"{name} has changed since the run has read it; use `apply`")
@@ -56,8 +96,8 @@ def run(
 ) -> None:
     """Run an installer, and pass its output on.
 
-    Raises BuildFailed, which quotes from the first line that matches `error_start`, and adds what
-    `advise` makes of the whole output.
+    Raises BuildFailed, which quotes a failed backend, or else from the first line that matches
+    `error_start`, and adds what `advise` makes of the whole output.
     """
     lines: list[str] = []
     with subprocess.Popen(
@@ -77,6 +117,8 @@ def run(
         raise BuildFailed("the installer was killed; check that it has enough memory")
     if process.returncode:
         advice = advise("\n".join(lines))
+        if cause := cause_in(lines):
+            raise BuildFailed(cause + advice)
         lines = [line for line in lines if not re.match(_ASIDE, line)]
         starts = (n for n, line in enumerate(lines) if re.match(error_start, line))
         error = lines[next(starts, -1) :][:ERROR_LINES]

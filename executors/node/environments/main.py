@@ -20,6 +20,7 @@ import zlib
 from cluster_reconciler.executors.node.environments import fittings
 from cluster_reconciler.executors.node.environments.marker import BuildFailed, is_complete
 from cluster_reconciler.executors.node.environments.sites import (
+    CONDA_SUFFIXES,
     FRAMEWORKS,
     TOOLS_VARIABLE,
     has_cuda_driver,
@@ -29,7 +30,6 @@ from cluster_reconciler.executors.node.environments.sites import (
 
 # ruff: noqa: PLC0415  # Finding a finished environment must be quick.
 
-_CONDA_SUFFIXES = ".yml", ".yaml"
 _CHOOSES_CONDA_PACKAGES = "CONDA_CHANNEL", "MAMBA_CHANNEL", "CONDA_OVERRIDE_", "CONDA_SUBDIR"
 
 
@@ -48,7 +48,8 @@ def main(
     `flags`, the environment may use this Python's packages.  With "chosen", a project may not ask
     for another Python.  With "pip", it gets a pip of its own.  The variables `hidden` hold secrets.
     With "conda", the keeper can activate a conda environment.  Flags in capitals name the settings
-    of pip and uv that come from the group's `env`.
+    of pip and uv that come from the group's `env`.  With "install", the packages that
+    `install.json` lists go into `layer`; both are beside `result`.  See `own.py`.
     """
     os.environ.setdefault(TOOLS_VARIABLE, os.path.join(home, "tools"))
     if flags == fittings.ONLY_UV:
@@ -60,46 +61,46 @@ def main(
     python = os.path.realpath(sys.executable), sys.version, lent and sys.prefix
     system = os.uname().machine, libc(), sorted(lent.items())
     host: object = python, system
-    if name.endswith(_CONDA_SUFFIXES):
+    if name.endswith(CONDA_SUFFIXES):
         if "conda" not in flags:
             sys.exit("the node is of a release that knows no conda; use `down`, and then `up`")
         host = _host_for_conda()
     link = os.path.join(home, f"{digest}-{zlib.crc32(ascii(host).encode()):08x}")
+    has_layer = "install" in flags.split(",")
+    if digest.startswith("own_") and not has_layer:
+        sys.exit("the node is of a release that knows no `install`; use `down`, and then `up`")
+    secrets = [os.environ.get(variable, "") for variable in hidden]
     try:
-        is_of_conda = name.endswith(_CONDA_SUFFIXES)
-        if not is_of_conda and not os.path.exists(f"{link}/software.json") and is_complete(link):
-            from cluster_reconciler.executors.node.environments.earlier import take_over
+        os.makedirs(home, 0o700, exist_ok=True)
+        if has_layer:
+            from cluster_reconciler.executors.node.environments import own
 
-            take_over(link, packed, name, lent, flags)
-        if not is_complete(link):
-            from cluster_reconciler.executors.node.environments.once import build_once
-
-            os.makedirs(home, 0o700, exist_ok=True)
-            secrets = [os.environ.get(variable, "") for variable in hidden]
-            build_once(link, lambda at: _build(at, packed, name, lent, flags), secrets)
-        fittings.fit(os.path.realpath(link), is_shared="pip" not in flags)
+            with own.replacing(result, secrets):
+                order = own.read_order(packed, name, lent, flags, os.path.dirname(result))
+                folder = own.provide(link, order, secrets)
+        else:
+            folder = _provide(link, packed, name, lent, flags, secrets)
+        fittings.fit(folder, is_shared="pip" not in flags)
         with open(result, "wb") as file:
-            file.write(os.fsencode(os.path.realpath(link)))
+            file.write(os.fsencode(folder))
     except (BuildFailed, OSError) as error:
         sys.exit(str(error))
 
 
-def _build(folder: str, packed: str, name: str, lent: dict[str, str], flags: str) -> None:
-    """Make the environment in `folder`, with its report.  Raises BuildFailed."""
-    from cluster_reconciler.executors.node.environments import conda, installer, pip_uv, software
+def _provide(
+    link: str, packed: str, name: str, lent: dict[str, str], flags: str, secrets: list[str]
+) -> str:
+    """Return the folder of the environment of a group without `install`.  Raises BuildFailed."""
+    is_of_conda = name.endswith(CONDA_SUFFIXES)
+    if not is_of_conda and not os.path.exists(f"{link}/software.json") and is_complete(link):
+        from cluster_reconciler.executors.node.environments.earlier import take_over
 
-    files = f"{folder}.files"
-    installer.unpack(packed, name, files)
-    installer.say(f"building the Python environment of {name} in {folder}")
-    # What only this group's variables make importable must not count as installed.
-    os.environ.pop("PYTHONPATH", None)
-    os.chdir(files)
-    if name.endswith(_CONDA_SUFFIXES):
-        requested = conda.build(folder, name, flags)
-    else:
-        pip_uv.build(folder, name, lent, flags)
-        requested = pip_uv.requested(installer.files_in(packed), name)
-    software.write_report(folder, installer.python_version(folder), requested)
+        take_over(link, packed, name, lent, flags)
+    if not is_complete(link):
+        from cluster_reconciler.executors.node.environments import once, shared
+
+        once.build_once(link, lambda at: shared.build(at, packed, name, lent, flags), secrets)
+    return os.path.realpath(link)
 
 
 def _host_for_conda() -> object:

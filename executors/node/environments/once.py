@@ -41,7 +41,7 @@ def build_once(link: str, build: Callable[[str], None], secrets: list[str]) -> N
             os.unlink(link)  # Its folder was removed or changed.
         folder = prefix + os.urandom(4).hex()
         try:
-            with LATEST.shared(link, lambda line: _masked(line, secrets)):
+            with LATEST.shared(link, lambda line: masked(line, secrets)):
                 build(folder)
             Path(folder, BUILT_FILE).write_bytes(packages_in(folder))
             with suppress(OSError):  # After a crash, the link must not lead to empty files.
@@ -51,16 +51,15 @@ def build_once(link: str, build: Callable[[str], None], secrets: list[str]) -> N
         except BuildFailed as error:
             # Without the folder's random name, equal failures read the same.
             text = str(error).replace(f"{folder}.files/", "").replace(folder, link)
-            text = _masked(text, secrets)
+            text = masked(text, secrets)
             failure.write_text(text, "utf-8")
             raise BuildFailed(text) from None
         finally:
-            shutil.rmtree(f"{folder}.files", ignore_errors=True)
             if os.path.realpath(link) != os.path.realpath(folder):
                 shutil.rmtree(folder, ignore_errors=True)
 
 
-def _masked(text: str, secrets: list[str]) -> str:
+def masked(text: str, secrets: list[str]) -> str:
     """Hide the `secrets`, and the login and query of every URL."""
     # An installer quotes a URL in its own way, so a token in its path is also looked for alone.
     tokens = (token for secret in secrets for token in re.findall(r"(?<=/)[\w-]{16,}", secret))

@@ -21,13 +21,16 @@ from cluster_reconciler.executors.node.environments.tools import NO_INSTALLER, f
 NO_PIP = "the environment of `requirements` has no pip; add pip or the package to that file"
 
 
-def build(folder: str, name: str, lent: dict[str, str], flags: str) -> None:
-    """Install the file `name` of the current folder into `folder`.  Raises BuildFailed."""
+def build(folder: str, name: str, lent: dict[str, str], flags: str, syncs: list[list[str]]) -> None:
+    """Install the file `name` of the current folder into `folder`.  Raises BuildFailed.
+
+    A lock is installed once for each list of options in `syncs`.
+    """
     os.environ["VIRTUAL_ENV"] = os.environ["UV_PROJECT_ENVIRONMENT"] = folder
     python = f"{folder}/bin/python"
     uv = find_uv()
     if name == "pyproject.toml":
-        _install_project(folder, provide_uv(), lent, flags)
+        _install_project(folder, provide_uv(), lent, flags, syncs)
     else:
         _install_file(folder, name, uv, lent, flags)
     if "pip" in flags and not os.path.exists(f"{folder}/bin/pip"):
@@ -36,25 +39,32 @@ def build(folder: str, name: str, lent: dict[str, str], flags: str) -> None:
     _cover_pip(folder, uv)
 
 
-def _install_project(folder: str, uv: str, lent: dict[str, str], flags: str) -> None:
+def _install_project(
+    folder: str, uv: str, lent: dict[str, str], flags: str, syncs: list[list[str]]
+) -> None:
     for variable in "UV_LOCKED", "UV_NO_SOURCES":  # uv refuses them beside `--frozen`.
         os.environ.pop(variable, None)
-    if "chosen" in flags or _keeps_this_python(uv, lent):
+    if "chosen" in flags or _keeps_this_python(uv, lent, syncs[0]):
         _run(uv, "venv", "--no-project", "--python", sys.executable, folder)
     else:
         lent = {}
         _run(uv, "venv", folder)  # It finds or downloads the Python that the project asks for.
     sync = uv, "sync", "--python", f"{folder}/bin/python", "--no-install-project"
-    install_and_lend(folder, lent, lambda usable: _run(*sync, *_sync_options(usable)))
+
+    def install(usable: dict[str, str]) -> None:
+        for options in syncs:
+            _run(*sync, *_sync_options(usable), *options)
+
+    install_and_lend(folder, lent, install)
 
 
 def _install_file(folder: str, name: str, uv: str | None, lent: dict[str, str], flags: str) -> None:
-    files = {path.name: path.read_bytes() for path in Path().iterdir() if path.is_file()}
+    files = installer.files_here()
     if uv and not lent and not choice.needs_pip(files, flags):  # uv would download what is lent.
         install = _make_with_uv(folder, uv, files)
     else:
         try:
-            install = _make_with_pip(folder, uv)
+            install = make_with_pip(folder, uv)
         except BuildFailed:
             # A file that names its own source cannot get a public package by mistake.
             if not uv or lent or not choice.has_option(files, "--no-index|--index-url|-i"):
@@ -111,7 +121,7 @@ def _cover_pip(folder: str, uv: str | None) -> None:
             program.chmod(0o755)
 
 
-def _keeps_this_python(uv: str, lent: dict[str, str]) -> bool:
+def _keeps_this_python(uv: str, lent: dict[str, str], options: list[str]) -> bool:
     """Return whether the project in the current folder is to be installed for this Python.
 
     A Python that fits and lends its packages wins over `.python-version`, which saves gigabytes.
@@ -121,7 +131,7 @@ def _keeps_this_python(uv: str, lent: dict[str, str]) -> bool:
     trial = uv, "sync", "--dry-run", "--frozen", "--no-install-project", "--python", sys.executable
     _, *skipped = _sync_options(lent)  # The lock may have no wheel of a lent package for this host.
     done = subprocess.run(
-        [*trial, *skipped], stdin=subprocess.DEVNULL, capture_output=True, check=False
+        [*trial, *skipped, *options], stdin=subprocess.DEVNULL, capture_output=True, check=False
     )
     return done.returncode == 0
 
@@ -133,7 +143,7 @@ def _make_with_uv(folder: str, uv: str, files: dict[str, bytes]) -> list[str]:
     return [uv, "pip", "install", "--python", f"{folder}/bin/python", *options]
 
 
-def _make_with_pip(folder: str, uv: str | None = None) -> list[str]:
+def make_with_pip(folder: str, uv: str | None = None) -> list[str]:
     """Make an empty environment, and return the command that installs into it."""
     install = "install", "--disable-pip-version-check", "--no-input", "--no-user"
     if find_spec("ensurepip"):

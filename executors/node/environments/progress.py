@@ -15,18 +15,18 @@ class LatestLine:
 
     def __init__(self) -> None:
         self._text = ""
-        self._mask: Callable[[str], str] = str
+        self.mask: Callable[[str], str] = str
 
     def note(self, text: str) -> str:
         """Remember a line, and return it without secrets."""
-        text = self._mask(text)
+        text = self.mask(text)
         self._text = text.strip() or self._text
         return text
 
     @contextmanager
     def shared(self, link: str, mask: Callable[[str], str]) -> Iterator[None]:
         """Keep the line in the file during the block.  Other nodes do not know our secrets."""
-        self._mask = mask
+        self.mask = mask
         file = Path(f"{link}.line")
         try:
             with on_change(lambda: self._text, lambda text: file.write_text(text, "utf-8")):

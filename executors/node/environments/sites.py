@@ -7,6 +7,9 @@ import site
 
 TOOLS_VARIABLE = "CLUSTER_RECONCILER_TOOLS"
 """Names the folder of the installers that we bring.  A keeper sets it for a private environment."""
+LAYER_VARIABLE = "CLUSTER_RECONCILER_LAYER"
+"""Names the node's layer, as in `machine.py`, which the builder does not have."""
+CONDA_SUFFIXES = ".yml", ".yaml"
 FRAMEWORKS = {"torch", "jax", "tensorflow"}
 """A remote machine's Python that has one of these lends the environment all its packages.  They
 take gigabytes, and were chosen to fit the machine's GPUs.

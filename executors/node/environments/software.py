@@ -14,6 +14,10 @@ from contextlib import suppress
 REPORT_FILE = "software.json"
 LENT_FILE = "~of-the-machine.pth"
 """The file among an environment's packages that names the folders from which it borrows."""
+LAYERED_FILE = "layered.list"
+"""The file in an environment that names the packages of `install`.  They are code, not software,
+so the report has neither them nor the namesakes that they hide.
+"""
 CHANNELS_FILE = "channels.list"
 """The file in a conda environment with the channels that the user's file gives by name."""
 
@@ -21,6 +25,9 @@ CHANNELS_FILE = "channels.list"
 def write_report(folder: str, python: str | None, requested: set[str]) -> None:
     """Write the report of the environment in `folder`.  Raises OSError."""
     packages = _packages(folder, requested)
+    for name in _text(f"{folder}/{LAYERED_FILE}").split():
+        packages.pop(name, None)
+        packages.pop(f"conda:{name}", None)
     report = {"python": python, "packages": packages, "requested": sorted(requested & {*packages})}
     draft = f"{folder}/{REPORT_FILE}.{os.urandom(4).hex()}"  # Several nodes may write at once.
     with open(draft, "w", encoding="utf-8") as file:
@@ -38,6 +45,16 @@ def refresh_report(folder: str) -> None:
 def normalised(name: str) -> str:
     """Return a package's name as an index spells it."""
     return re.sub(r"[-_.]+", "-", name).lower()
+
+
+def importable_versions(folder: str) -> dict[str, str]:
+    """Return the version of each Python package that an environment has or borrows."""
+    versions: dict[str, str] = {}
+    for site in _import_path(folder):
+        for entry in _entries(site):
+            if named := re.fullmatch(r"(\w[\w.]*)-(\d[^-]*)(-py.*)?\.(dist|egg)-info", entry):
+                versions.setdefault(normalised(named[1]), named[2])
+    return versions
 
 
 def _packages(folder: str, requested: set[str]) -> dict[str, str]:

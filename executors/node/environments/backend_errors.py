@@ -1,0 +1,47 @@
+"""Finds the backend's own cause in the output of pip or uv, when a package cannot be built."""
+
+from __future__ import annotations
+
+import re
+
+_OUTPUT_BEGINS = r"\[std(out|err)\]$|.*\[\d+ lines of output\]$|Complete output \(\d+ lines\)"
+_OUTPUT_ENDS = r"\[end of output\]|hint: |help: |-{40}$"
+_CAUSES = (
+    (r"(?!error:)\S+ ?: (fatal )?error\b|\S+: cannot find -l|error\[E\d+\]|nvcc fatal", 0, 1),
+    (r"\S+\.p(yx|xd):\d+:\d+: ", 0, 1),
+    (r"CMake Error|\S*meson\.build:\S+ ERROR", 0, 3),
+    (r"(?i:error)(:| in )|[\w.]*(Error|Exception)(:|$)|\w+(\.\w+)*\.[A-Z]\w+: ", -1, 3),
+)
+"""Each row has a pattern, which of its matches counts, and the number of lines to quote.  A
+compiler's first error is the cause of the rest, whereas Python's last exception is the real one.
+"""
+_LENGTH_MAX = 500
+
+
+def cause_in(lines: list[str]) -> str:
+    """Return the package and the cause, or "" if no backend has failed."""
+    begin = next((n for n, line in enumerate(lines) if re.match(_OUTPUT_BEGINS, line)), None)
+    if begin is None:
+        return ""
+    rest = lines[begin + 1 :]
+    end = next((n for n, line in enumerate(rest) if re.match(_OUTPUT_ENDS, line)), None)
+    cause = " ".join(_telling(rest[:end]))
+    if len(cause) > _LENGTH_MAX:  # Part of a word could be part of a secret, which no mask finds.
+        cause = cause[:_LENGTH_MAX].rpartition(" ")[0] + " ..."
+    package = _package(" ".join(lines[:begin]))
+    return f"{package} cannot be built: {cause}" if package and cause else cause
+
+
+def _telling(output: list[str]) -> list[str]:
+    for pattern, which, count in _CAUSES:
+        if found := [n for n, line in enumerate(output) if re.match(pattern, line)]:
+            return output[found[which] :][:count]
+    return output[-2:]  # As after `sys.exit("no CUDA")`.
+
+
+def _package(before: str) -> str:
+    """Return the dependency that the installer has last worked on, unless it is a folder."""
+    of_uv = r"Failed to (?:download and )?build `([\w.=+-]+)(?:`| @ (?!file:))"
+    of_pip = r"(?:Collecting|Building wheel for|Running setup.py install for|Processing) (\S+)"
+    names = re.findall(of_uv, before) or re.findall(of_pip, before)
+    return names[-1].rpartition("/")[2].rstrip(":") if names else ""
