@@ -9,20 +9,20 @@ from pathlib import Path
 
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import DONE, INVALID
+from cluster_reconciler.actors.cli.init.discovery import Discovery, discover
+from cluster_reconciler.actors.cli.init.template import text_for
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.usage import PROGRAM
 from cluster_reconciler.actors.control import PROJECT_FILE
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs
 from cluster_reconciler.actors.control.run_dir.folder import run_folders
-from cluster_reconciler.actors.cli.init.discovery import Discovery, discover
-from cluster_reconciler.actors.cli.init.template import text_for
 from cluster_reconciler.actors.shapes.shape_file import load
+from cluster_reconciler.actors.shapes.syntax.command_words import expandable, is_code
 from cluster_reconciler.executors.kinds.paths import HOME
 from cluster_reconciler.executors.node.files import KEPT_BYTES_MAX, KEPT_MAX
 from cluster_reconciler.executors.providers.ssh.host_list import HostsError, hosts_in, login_of
-from cluster_reconciler.messages.lifecycle import why_no_output
-from cluster_reconciler.actors.shapes.syntax.command_words import expandable, is_code
 from cluster_reconciler.executors.text import quoted, some
+from cluster_reconciler.messages.lifecycle import why_no_output
 
 _COMMAND = 'while true; do echo "$GREETING from $CLUSTER_RECONCILER_NODE"; sleep 5; done'
 _JOB_COMMAND = 'echo "hello from $CLUSTER_RECONCILER_NODE"'
@@ -45,7 +45,9 @@ def init(options: Options, output: Output) -> int:
     if obstacles := _obstacles(options, found):
         output.data(f"{PROJECT_FILE} is written, but cannot run yet")
     else:
-        output.data(f"{PROJECT_FILE} is written; `{PROGRAM} up --logs` runs it and shows its output")
+        output.data(
+            f"{PROJECT_FILE} is written; `{PROGRAM} up --logs` runs it and shows its output"
+        )
     choices = _choices(options, found) if options.hosts else _offers(found)
     output.inform_escaped(*choices, *_alternatives(found), *_fate_of_files(options), *obstacles)
     return DONE

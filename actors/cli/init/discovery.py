@@ -11,13 +11,13 @@ from cluster_reconciler.actors.cli.init.package import expects_install, extras_o
 from cluster_reconciler.actors.shapes.checks.requirements import checked_lines
 from cluster_reconciler.executors.own_packages.declared import table_in, text_of
 from cluster_reconciler.executors.own_packages.entries import all_entries
-from cluster_reconciler.messages.lifecycle import folder_and_extras
 from cluster_reconciler.executors.requirements import (
     CONDA_SUFFIXES,
     LOCK,
     PROJECT,
     UnusableRequirements,
 )
+from cluster_reconciler.messages.lifecycle import folder_and_extras
 
 _USUAL_FILES = PROJECT, "environment.yml", "environment.yaml", "requirements.txt"
 """In order of preference: a lock pins everything, and conda's file often includes pip's."""
@@ -165,7 +165,9 @@ def _check(folder: Path, name: str) -> None:
         remedy = "run `uv lock`"
         if table_in(text_of(folder / name), "tool", "poetry", "dependencies"):
             remedy = "run `poetry export -o requirements.txt`, and name that file"
-        raise UnusableRequirements(f"it has no {LOCK}, and is no package that pip can build", remedy)
+        raise UnusableRequirements(
+            f"it has no {LOCK}, and is no package that pip can build", remedy
+        )
     checked_lines(str(folder / name))
 
 

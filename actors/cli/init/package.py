@@ -8,9 +8,14 @@ import warnings
 from contextlib import suppress
 from pathlib import Path
 
-from cluster_reconciler.executors.own_packages.declared import build_file, normal_name, table_in, text_of
 from cluster_reconciler.executors import gitignore
 from cluster_reconciler.executors.node.globs import is_generated
+from cluster_reconciler.executors.own_packages.declared import (
+    build_file,
+    normal_name,
+    table_in,
+    text_of,
+)
 from cluster_reconciler.executors.requirements import PROJECT
 
 _SKIPPED = r"_.*|(benchmark|example|exercise|test)s?|build|fabfile|tasks"

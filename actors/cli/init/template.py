@@ -84,7 +84,9 @@ def _software(found: Discovery) -> list[_Line]:
         about = "a Python environment, built once on each host"
         lines.append((f"requirements = {_toml(found.requirements)}", about))
     if found.needs_install:
-        lines.append(('install = "."', "the node's copy and its dependencies, as by pip install -e"))
+        lines.append(
+            ('install = "."', "the node's copy and its dependencies, as by pip install -e")
+        )
     return lines
 
 

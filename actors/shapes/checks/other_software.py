@@ -6,13 +6,13 @@ from collections.abc import Iterator
 
 from cluster_reconciler.actors.shapes.checks.jobs import folder_of, key_path_of
 from cluster_reconciler.actors.shapes.checks.requirements import notices_on_command
-from cluster_reconciler.executors.own_packages.declared import text_of
 from cluster_reconciler.actors.shapes.checks.values import Checked
 from cluster_reconciler.actors.shapes.faults import LoggedNotice
 from cluster_reconciler.actors.shapes.schema.group_spec import requirements_of
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.kinds.paths import full_path
+from cluster_reconciler.executors.own_packages.declared import text_of
 from cluster_reconciler.executors.requirements import CONDA_SUFFIXES
 from cluster_reconciler.executors.text import nearest, printable
 

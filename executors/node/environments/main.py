@@ -49,7 +49,8 @@ def main(
     for another Python.  With "pip", it gets a pip of its own.  The variables `hidden` hold secrets.
     With "conda", the keeper can activate a conda environment.  Flags in capitals name the settings
     of pip and uv that come from the group's `env`.  With "install", the packages that
-    `install.json` lists go into `layer`; both are beside `result`.  See `own.py`.
+    `install.json` lists go into `layer`; both are beside `result`.  See `own.py`.  With "again", no
+    setup may follow, so an environment with a pip of its own is kept.
     """
     os.environ.setdefault(TOOLS_VARIABLE, os.path.join(home, "tools"))
     if flags == fittings.ONLY_UV:

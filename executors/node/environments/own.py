@@ -2,6 +2,7 @@
 
     HOME/KEY-DECLARED     the link to the environment with those dependencies
     HOME/KEY-FILES.last   the name of the link that packages with these build files had last time
+    HOME/KEY.private      the environment that belongs to this node alone, and its dependencies
 
 Only its backend knows what a package declares, and it may need the environment to say so.  So we
 guess the environment, install the layer, and take another environment if the result asks for it.
@@ -28,7 +29,11 @@ from cluster_reconciler.executors.node.environments import (
     workspace,
 )
 from cluster_reconciler.executors.node.environments.declared import Declared, Entry, declared_by
-from cluster_reconciler.executors.node.environments.marker import BuildFailed, is_complete
+from cluster_reconciler.executors.node.environments.marker import (
+    BuildFailed,
+    is_complete,
+    is_environment,
+)
 from cluster_reconciler.executors.node.environments.once import build_once, masked
 from cluster_reconciler.executors.node.environments.progress import LATEST
 from cluster_reconciler.executors.node.environments.sites import CONDA_SUFFIXES
@@ -73,6 +78,8 @@ def provide(key: str, order: layer.Order, secrets: list[str]) -> str:
     ]
     if not order.name.endswith((*CONDA_SUFFIXES, ".toml")):  # These choose their own Python.
         pythons.switch_if_unfit(build_files, is_chosen="chosen" in order.flags)
+    if "again" in order.flags and (kept := _update_private(key, order)):
+        return kept
     note = Path(f"{key}-{_digest(build_files)}.last")
     link = os.path.join(os.path.dirname(key), installer.text_of(str(note)))
     if not is_complete(link):
@@ -85,9 +92,34 @@ def provide(key: str, order: layer.Order, secrets: list[str]) -> str:
         wanted = Declared(declared.names, wanted.needs | declared.needs)
         if _serves(link, key, wanted):
             _remember(note, link)
+            if "pip" in order.flags:
+                _note_private(key, environment, wanted)
             return environment
         link = _environment_for(key, order, wanted, secrets)
     raise BuildFailed("the packages of `install` declare other dependencies each time; fix them")
+
+
+def _update_private(key: str, order: layer.Order) -> str:
+    """Install new code over the node's own environment, and return that, or "" if it has none.
+
+    Another environment would lack the packages that the node's setup has added.
+    """
+    environment, *had = installer.text_of(f"{key}.private").split("\0")
+    if not (environment and is_environment(environment)):
+        return ""
+    from cluster_reconciler.executors.node.environments.shared import add_to_private
+
+    declared = declared_by(layer.install(order, environment), order.workspace.locked)
+    if new := frozenset(need for need in declared.needs if need.line() not in had):
+        add_to_private(environment, order, new)
+    _note_private(key, environment, declared)
+    return environment
+
+
+def _note_private(key: str, environment: str, declared: Declared) -> None:
+    draft = Path(f"{key}.private.new")
+    draft.write_text("\0".join([environment, *(need.line() for need in declared.needs)]), "utf-8")
+    draft.replace(f"{key}.private")
 
 
 def _first_guess(order: layer.Order) -> Declared:

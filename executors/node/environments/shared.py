@@ -56,6 +56,16 @@ def build_for_layer(folder: str, order: layer.Order, declared: Declared) -> None
     software.write_report(folder, installer.python_version(folder), requested)
 
 
+def add_to_private(folder: str, order: layer.Order, needs: frozenset[Need]) -> None:
+    """Install new dependencies into an environment that no other node uses.  Raises BuildFailed."""
+    with installer.among_files(order.packed, order.name, f"{folder}.files"):
+        pins = re.findall(_PINNED, frontend.lines_for_pip(order.name))
+        pinned = {software.normalised("".join(pin)) for pin in pins}
+        command = frontend.for_packages(folder, order.name, order.flags)
+        Path(_DECLARED).write_text(_lines(needs, pinned), "utf-8")
+        command.run("-r", _DECLARED)
+
+
 def _install_files(
     folder: str, name: str, lent: dict[str, str], flags: str, workspace: Workspace
 ) -> set[str]:

@@ -128,7 +128,7 @@ def prepare_build(spec: Spec) -> str:
     if "install" in wanted:
         folder = _machine_of(folder)  # What one task installs serves the next.
         write_atomically(os.path.join(folder, _INSTALL), encoded(wanted["install"]))
-        flags += "install,"
+        flags += "install," if spec.get("is_setup") else "install,again,"
     shared = wanted["state_dir"] or os.path.realpath(f"{folder}/../..")
     state_dir = folder if wanted.get("is_private") else shared
     python = os.path.expanduser(spec["env"].get(PYTHON_VARIABLE) or wanted["python"])

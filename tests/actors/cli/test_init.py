@@ -24,7 +24,9 @@ LOCK = {
     "uv.lock": 'requires-python = ">=3.9"\n[[package]]\nname = "lab"\nsource = { virtual = "." }\n'
     '[package.metadata]\nrequires-dist = [{ name = "tiny", specifier = "==1" }]'
 }
-SCRIPT = "import setuptools\nopen('ran', 'w')\nsetuptools.setup(packages=[], extras_require={'gpu': []})"
+SCRIPT = (
+    "import setuptools\nopen('ran', 'w')\nsetuptools.setup(packages=[], extras_require={'gpu': []})"
+)
 SETUP = {"setup.py": SCRIPT}
 CFG = {"setup.cfg": "[metadata]\nname = lab\n[options.extras_require]\nviz = a"}
 TXT = "requirements.txt"
@@ -178,7 +180,8 @@ def test_a_variable_without_a_value_gets_the_line_that_keeps_its_text(
 
 
 @pytest.mark.parametrize(
-    "command", ["a='x y' b=2 && t $b", "export a=1 b=2; t $b", "a=$(t x) b=2 && t $b", "t ${b:=1} $b"]
+    "command",
+    ["a='x y' b=2 && t $b", "export a=1 b=2; t $b", "a=$(t x) b=2 && t $b", "t ${b:=1} $b"],
 )
 def test_a_variable_that_the_command_sets_gets_no_notice(command):
     main(["init", "--job", command])

@@ -58,7 +58,9 @@ def test_each_pod_installs_its_own_copy(tmp_path):
         pod = {"spec": {"containers": [node], "volumes": [volume]}}
         (alice.folder / "pod.yaml").write_text(json.dumps(pod))
         write_lab(alice.folder / "code")
-        env = f"{offline('/tools')}env.PATH = '/tools:/usr/bin:/bin'\nenv.LD_LIBRARY_PATH = '/tools'"
+        env = (
+            f"{offline('/tools')}env.PATH = '/tools:/usr/bin:/bin'\nenv.LD_LIBRARY_PATH = '/tools'"
+        )
         alice.write(f"[groups.w]\nprovider = 'cluster'{SWEEP}{env}", "pod_template = 'pod.yaml'")
 
         assert alice.up().outer.wait() == 0
