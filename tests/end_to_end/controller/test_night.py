@@ -138,9 +138,9 @@ def test_a_package_gets_the_laptops_version_and_only_an_edit_of_install_makes_it
 
     assert (laptop.project / "outputs/t-0/seen").read_text() == "2.5\n"
     git("commit", "--allow-empty", "-qm", "second")
-    assert "changed" not in laptop("plan").said
+    assert "changed" not in laptop("plan", "--stale").said
     laptop.write("cluster.toml", shape)
-    assert "`install` has changed" in laptop("plan").said
+    assert "`install` has changed" in laptop("plan", "--stale").said
 
 
 class TestSweepThatEndedWithoutTheLaptop:

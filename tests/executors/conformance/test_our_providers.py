@@ -29,7 +29,7 @@ def test_built_in_providers_declare_support_for_http_checks_stop_signals_stop_ho
 ):
     options = {"ready.http", "stop_signal", "before_stop", "inputs", 'require_outputs = "written"'}
     if kind is not DockerProvider:
-        options.add("requirements")
+        options |= {"requirements", "install"}
 
     assert {*Capabilities.of(kind).boot_options} == options
 
