@@ -6,6 +6,7 @@ This is a heuristic, not a shell parser.  It reports nothing when a command is a
 import json
 import os
 import re
+import shlex
 from collections.abc import Iterator
 
 from cluster_reconciler.actors.shapes.checks.variables import given_by_keys
@@ -52,8 +53,9 @@ def judge_matrix_command(document: Document, path: Path, group: GroupTable) -> N
         # The user's own variables may be inherited.
         known = {*names, *given_by_keys(document.file, group), *os.environ}
         unused = sorted(names.difference(re.findall(_USE, script)))
-        unset = [*_unset(script, known, unused, expanded)]
-        texts += _misnamed(command, unset, names, unused)
+        if unset := [*_unset(script, known, unused, expanded)]:
+            kept = _as_written(document, _keeping(command, unset))
+            texts += _misnamed(unset, names, unused, kept)
     for text in dict.fromkeys(texts):
         document.caution((*path, "command"), text, LoggedNotice)
 
@@ -86,8 +88,8 @@ def _unset(script: str, known: set[str], unused: list[str], expanded: str) -> It
             yield use
 
 
-def _misnamed(command: str, unset: list[str], names: set[str], unused: list[str]) -> Iterator[str]:
-    """Yield a notice for each use in `unset`, with what it seems to stand for."""
+def _misnamed(unset: list[str], names: set[str], unused: list[str], kept: str) -> Iterator[str]:
+    """Yield a notice for each use in `unset`.  `kept` is the command that leaves them as text."""
     for use in dict.fromkeys(unset):
         name = use.strip("${}")
         cause = f"${name} gets no value from matrix or env"
@@ -97,10 +99,16 @@ def _misnamed(command: str, unset: list[str], names: set[str], unused: list[str]
         elif unused:
             yield f"{cause}, and the command does not use {some(unused)}; correct the name"
         else:
-            shown = line_without_secrets(_keeping(command, unset), "")
-            line = json.dumps(shown, ensure_ascii=False)
-            remedy = f"give it one, or to keep the text, as for Hydra, write command = {line}"
+            remedy = f"give it one, or to keep the text, as for Hydra, write {kept}"
             yield printable(f"{cause}, so the shell drops it; {remedy}")
+
+
+def _as_written(document: Document, command: str) -> str:
+    """Return the command as a line of a shape file, or as the argument of `run`."""
+    shown = line_without_secrets(command, "")
+    if document.is_from_options:
+        return shlex.quote(shown)
+    return f"command = {json.dumps(shown, ensure_ascii=False)}"
 
 
 def _keeping(command: str, uses: list[str]) -> str:

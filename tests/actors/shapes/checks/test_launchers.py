@@ -24,7 +24,7 @@ def notices(command, **keys):
 @pytest.mark.parametrize(
     ("command", "remedy"),
     [
-        ("accelerate launch x.py --lr $lr --cpu", f"`{ALL}`"),
+        ("accelerate launch x.py --lr $LR --cpu", f"`{ALL}`"),
         (
             "cd a && .venv/bin/accelerate launch --num_processes $N x.py",
             f"`--multi_gpu {JOINED} {PORT}`",
