@@ -102,3 +102,14 @@ def safe_from(outlooks: Iterable[Outlook], *, ends_with_jobs: bool) -> Safe:
     """
     latest = max((outlook.safe for outlook in outlooks), default=Safe.NOW)
     return min(latest, Safe.AT_END) if ends_with_jobs else latest
+
+
+def must_stay_awake(safe: Safe, *, has_open_jobs: bool, is_controller: bool) -> bool:
+    """Return whether a run with jobs needs the reconciler's computer now.
+
+    Services alone keep no computer awake, since they never end.  On a controller, `safe` is about
+    the user's computer.
+    """
+    if has_open_jobs:
+        return is_controller or safe is not Safe.NOW
+    return safe is Safe.SOON

@@ -166,6 +166,10 @@ class Machine(Struct, frozen=True):
     """The host to blame if the ended machine never began its command, as one that lacks Python."""
     was_taken: bool = False
     """Whether the scheduler has preempted or requeued the ended machine."""
+    needs_user: bool = False
+    """Whether the queued machine waits for more than its turn, as for a new allocation.  It keeps
+    its place, and the user is notified with `waiting`.
+    """
 
 
 class Pace(Struct, frozen=True):
@@ -302,6 +306,12 @@ class Throttled(ProviderError):
 
 class NoRoom(Throttled):
     """Raised by a create that must wait because the provider is full, and not for a rate limit."""
+
+
+class NoQuota(Throttled):
+    """Raised by a create at a scheduler's quota that none of the user's own work fills.  The node
+    waits, and the user is notified.
+    """
 
 
 class Machines(Protocol):

@@ -587,15 +587,19 @@ class Wait(Struct, frozen=True, gc=False):
     """
     lasted: float = 0.0
     """The seconds that the awaited work has taken so far.  Long work is also shown in events."""
+    needs_user: bool = False
+    """Whether this wait in a queue may last until the user acts, who is therefore notified."""
 
 
-def scheduler_wait(what: str, kind: WaitKind | None, *, unreachable: bool = False) -> Wait:
+def scheduler_wait(
+    what: str, kind: WaitKind | None, *, unreachable: bool = False, needs_user: bool = False
+) -> Wait:
     """Build the status shown for a node that is waiting on a scheduler such as Slurm.  Its text is
     "the scheduler: WHAT".
 
     `kind` classifies the wait, usually as `WaitKind.QUEUE` or `WaitKind.SCHEDULER`.
     """
-    return Wait(f"the scheduler: {what}", unreachable=unreachable, kind=kind)
+    return Wait(f"the scheduler: {what}", unreachable=unreachable, kind=kind, needs_user=needs_user)
 
 
 class Notices(Protocol):

@@ -203,6 +203,8 @@ class NodeStatus(Struct, frozen=True, gc=False):
     """Whether the node is in a scheduler's queue and will start even without a reconciler."""
     unwritten_outputs: tuple[str, ...] = ()
     """The entries of `outputs` that exist, but to which the successful job has written no file."""
+    needs_user: bool = False
+    """Whether the node's wait in a scheduler's queue may last until the user acts."""
 
 
 class StatusCounts(Struct, frozen=True, gc=False):

@@ -1,5 +1,6 @@
 """Starts and shuts down a cluster together with its run folder, state file and control socket."""
 
+import sys
 from collections.abc import Callable, Collection, Sequence
 from contextlib import closing, suppress
 from datetime import timedelta
@@ -38,6 +39,7 @@ from cluster_reconciler.actors.service.run_results import (
 from cluster_reconciler.actors.service.status_view import run_status, view_of_run
 from cluster_reconciler.actors.service.stored_run import StoredRun
 from cluster_reconciler.actors.service.verdicts import judged
+from cluster_reconciler.actors.service.wakefulness import Wakefulness, needs_computer
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.capabilities import Capabilities
@@ -132,6 +134,7 @@ class RunService:
         """
         self._search: Search | None = None
         self._notifier: Notifier | None = None
+        self._wakefulness: Wakefulness | None = None
         self._readers: set[str] = set()
         """The names of the providers that recover a node's last log lines before destroying its
         machine.
@@ -352,6 +355,14 @@ class RunService:
                 self._handler.begin(desired)
         if self._is_sealed:
             self._follow_targets(desired)
+        if sys.platform == "darwin":
+            with suppress(RuntimeError):  # There is no thread, as above.
+                self._wakefulness = Wakefulness(partial(self._needs_computer, desired), self.warn)
+
+    def _needs_computer(self, desired: DesiredShape) -> bool:
+        if desired.cluster.is_draining:  # Outputs are being fetched, and machines removed.
+            return has_jobs(desired.file.shape)
+        return has_jobs(desired.cluster.internals.shape) and needs_computer(self.status(desired))
 
     def _follow_targets(self, desired: DesiredShape) -> None:
         """Pass the shape file's notification targets to the notifier, creating the notifier if
@@ -505,6 +516,8 @@ class RunService:
         `left` lists the machines that could not be removed, or is None if no removal was attempted.
         """
         self.send_last_notices(left, error)
+        if self._wakefulness is not None:
+            self._wakefulness.close()
         if self._handler is not None:
             self._handler.close()
         if self._run is not None and self.desired is not None:

@@ -12,6 +12,7 @@ from cluster_reconciler.decider.leaving import (
     Safe,
     Terms,
     if_left,
+    must_stay_awake,
     safe_from,
 )
 
@@ -53,3 +54,17 @@ def test_a_run_is_safe_when_its_last_node_is_or_when_it_ends():
     assert safe_from(outlooks, ends_with_jobs=False) is Safe.NEVER
     assert safe_from(outlooks, ends_with_jobs=True) is Safe.AT_END
     assert safe_from([], ends_with_jobs=True) is Safe.NOW
+
+
+@pytest.mark.parametrize(
+    ("has_open_jobs", "is_controller", "awake"),
+    [
+        (True, False, {*Safe} - {Safe.NOW}),
+        (True, True, {*Safe}),
+        (False, False, {Safe.SOON}),
+    ],
+)
+def test_a_computer_stays_awake_only_while_jobs_need_it(has_open_jobs, is_controller, awake):
+    for safe in Safe:
+        must = must_stay_awake(safe, has_open_jobs=has_open_jobs, is_controller=is_controller)
+        assert must == (safe in awake)

@@ -10,7 +10,6 @@ from collections import Counter
 from importlib.util import find_spec
 from pathlib import Path
 
-import psutil
 import pytest
 
 from tests.kits.cli.process_kit import MODULE, Command, up
@@ -103,6 +102,8 @@ def test_a_dask_job_gives_the_right_result_when_a_local_worker_is_killed(
     (tmp_path / "dask.toml").write_text(example)
     running = up("dask.toml", PATH=PATH, TMPDIR=str(tmp_path))
     running.wait_for("3 nodes are running")
+
+    import psutil  # It does not load under the stand-in for macOS.
 
     sockets = [s for pid in running.processes() for s in psutil.Process(pid).net_connections()]
     listening = {each.laddr for each in sockets if each.status == "LISTEN"}

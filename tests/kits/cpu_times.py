@@ -8,6 +8,7 @@ import ctypes
 import os
 import platform
 import struct
+import sys
 from collections import Counter
 
 import pytest
@@ -30,6 +31,8 @@ def pytest_configure(config):
 
 def _open_counter():
     """Return a descriptor that counts the nanoseconds of this process and its offspring, or -1."""
+    if sys.platform != "linux":
+        return -1
     call = _PERF_EVENT_OPEN.get(platform.machine(), -1)
     attributes = struct.pack("IIQ24xQ16x", _SOFTWARE, 64, _TASK_CLOCK, _INHERIT)
     return ctypes.CDLL(None).syscall(call, attributes, 0, -1, -1, _CLOSE_ON_EXEC)

@@ -29,6 +29,20 @@ ALLOWED_BY = {
 """The markers that allow a test to start a server, or another process."""
 CORES_MAX = 8
 """The most cores to use.  Each worker collects all tests, which takes time and memory."""
+PORTABLE = (
+    "actors/driver/",
+    "actors/logs/",
+    "actors/numbers/",
+    "actors/reports/",
+    "actors/shapes/syntax/",
+    "actors/store/",
+    "decider/",
+    "executors/operations/",
+    "executors/providers/ssh/test_like_macos.py",
+    "executors/redaction/",
+    "messages/",
+)
+"""The tests that also run on other systems.  Elsewhere, fixtures read /proc or make local nodes."""
 
 _PROCESS_EVENTS = {"subprocess.Popen", "os.posix_spawn", "os.system", "os.fork", "os.forkpty"}
 _PROBING_MODULES = {"ctypes.util", "platform"}
@@ -67,6 +81,14 @@ def suite_of(item):
     return SUITE_OF_MARKER.get(_deciding_marker(item), "default")
 
 
+def lacks_linux(item):
+    """Return whether the test cannot run here.  The kits for processes and servers need Linux."""
+    if sys.platform == "linux":
+        return False
+    is_portable = item.nodeid.removeprefix("tests/").startswith(PORTABLE)
+    return not is_portable or _deciding_marker(item) in ALLOWED_BY["process"]
+
+
 def _is_example_of_the_decider(item):
     """Return whether it counts for coverage.  The walk and property tests reach branches by chance."""
     file = item.nodeid.partition("::")[0]
@@ -99,7 +121,8 @@ def pytest_xdist_auto_num_workers(config):
     """Use more workers than cores, because tests wait: with servers, two thirds of the time."""
     if "PYTEST_XDIST_AUTO_NUM_WORKERS" in os.environ:
         return None
-    cores = min(len(os.sched_getaffinity(0)), CORES_MAX)
+    usable = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count()
+    cores = min(usable, CORES_MAX)
     return cores + (4 if _runs_servers(config) else 1)
 
 
@@ -131,6 +154,8 @@ def pytest_collection_modifyitems(config, items):
             raise pytest.UsageError(
                 f"the suite {suite_of(item)} would miss {item.nodeid}; write its marker in that file"
             )
+        if lacks_linux(item):
+            item.add_marker(pytest.mark.skip(reason="needs Linux"))
         if suite_of(item) == "default":
             item.add_marker("default")
             if _is_example_of_the_decider(item):

@@ -311,7 +311,7 @@ class NodeView(Struct, frozen=True, gc=False):
     """These notes say what could not be checked for a current result, and which files are new."""
     needs_user: bool = False
     """Whether the provider refuses the node a machine for a cause that the user should mend, as
-    `error` says.  The run keeps asking.
+    `error` says, or `waits_for` in a queue.  The run keeps asking.
     """
     unwritten_outputs: tuple[str, ...] = ()
     """The entries of `outputs` that exist, but to which the successful job has written no file."""

@@ -49,7 +49,10 @@ class Queue(NamedTuple):
         if job.state != "RUNNING":
             kind = WaitKind.NEVER_STARTS if job.never_starts else node.wait_kind
             return replace(
-                node, waits_for=f"Slurm job {job.id}, which {job.waiting}", wait_kind=kind
+                node,
+                waits_for=f"Slurm job {job.id}, which {job.waiting}",
+                wait_kind=kind,
+                needs_user=job.lacks_allocation,
             )
         if node.starts_alone:
             return replace(
@@ -57,7 +60,7 @@ class Queue(NamedTuple):
                 host=job.host if job.id == node.machine else node.host,
                 starts_alone=False,
             )
-        return replace(node, usage=None)
+        return replace(node, usage=None, needs_user=False)
 
 
 def _how_ended(job: Job | None) -> str:

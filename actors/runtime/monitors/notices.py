@@ -123,6 +123,7 @@ class ProviderNotices:
                 until=until,
                 unreachable=wait.unreachable,
                 starts_alone=wait.starts_alone,
+                needs_user=wait.needs_user,
             )
 
         silent = {key for key, (wait, _) in waits.items() if wait.unreachable}

@@ -24,6 +24,7 @@ from cluster_reconciler.actors.service.notify.notification import Alert
 from cluster_reconciler.actors.shapes.schema.notify_targets import Event
 from cluster_reconciler.actors.system.text import counted, listed
 from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.messages.codes import WaitKind
 from cluster_reconciler.messages.matrix import row_text
 from cluster_reconciler.messages.money import dollars
 from cluster_reconciler.messages.uncoded import command_and_output, node_in_failure
@@ -110,8 +111,7 @@ class Alerts:
             yield _about("job_failed", failed, *lines)
         yield from self._crash_loop(status)
         yield from self._stalled(status, stalls, waits or {})
-        if blocked:
-            yield Alert("no_machines", (blocked, "the run goes on, and keeps asking"), _ONCE)
+        yield from _no_machines(status, blocked)
         yield from of_budget(status.run.spend, has_list=lists_providers(status))
         if idle := [node for node in status.nodes if node.is_idle]:
             head = f"{_names(idle)} {'is' if len(idle) == 1 else 'are'} idle{_price(idle)}"
@@ -215,6 +215,18 @@ class Alerts:
         tasks = (node for node in status.nodes if node.node == name and node.values)
         values = (f"values: {row_text(task.values)}" for task in tasks)
         return cause, *values, *_details(self._failures.get(name, Failures()).details, cause)
+
+
+def _no_machines(status: RunStatus, blocked: str | None) -> Iterator[Alert]:
+    """Yield one alert for the nodes that are `blocked`, and those that a queue bars."""
+    causes = {"": blocked} if blocked else {}
+    barred = [n for n in status.nodes if n.needs_user and n.wait_kind == WaitKind.QUEUE]
+    for node in barred:
+        causes.setdefault(node.group, f"{node.node} waits for {node.waits_for}")
+    if causes:
+        lines = *causes.values(), "the run goes on, and keeps asking"
+        names = tuple(node.node for node in barred)
+        yield Alert("no_machines", lines, dict.fromkeys(causes, 1), names)
 
 
 def _details(details: str, cause: str) -> list[str]:

@@ -15,13 +15,14 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 import socket
 import time
 from contextlib import ExitStack, contextmanager, suppress
 
 from cluster_reconciler.executors.node.directories import awaits_takeover, lock_within
-from cluster_reconciler.executors.node.gpus.nvidia_smi import ask_here, read
+from cluster_reconciler.executors.node.gpus.nvidia_smi import UUID, ask_here, read
 from cluster_reconciler.executors.node.keeper.life import LIFE_FILE, read_life
 from cluster_reconciler.executors.node.keeper.logs import encoded, write_atomically, write_file
 from cluster_reconciler.executors.node.machine import is_locked, marked, read_file
@@ -197,7 +198,7 @@ def uuids_of(labels: dict[str, str], *, runs: bool) -> list[str]:
 
 
 def _is_name(text: object) -> bool:
-    return isinstance(text, str) and text.startswith("GPU-") and "/" not in text
+    return isinstance(text, str) and bool(re.fullmatch(UUID, text))
 
 
 def _ledger() -> str:

@@ -25,6 +25,10 @@ DESKTOP_MIB = 512
 """The GPU memory in MiB that a desktop application is assumed to use at most.  On a GPU with a
 display, such small programs do not make the GPU busy, unless they are Python.
 """
+TRACE_MIB = 64
+"""The GPU memory in MiB that a desktop's program may hold on a GPU without a display."""
+IDLE_PERCENT = 20
+"""The utilization up to which a GPU is free, if its processes only look like traces."""
 
 _DEVICES = "--query-gpu=uuid,index,memory.total,memory.used,display_active,compute_mode,{},name"
 _PROCESSES = "--query-compute-apps=gpu_uuid,pid,used_memory,process_name"
@@ -34,7 +38,8 @@ _HELPERS = r"nvidia-cuda-mps-server|gnome-remote-desktop-daemon|Xorg|Xwayland"
 The clients of an MPS server are listed separately.
 """
 _NUMBER = r"[0-9]{1,12}"
-_UUID = r"GPU-[0-9a-fA-F-]{1,64}"
+UUID = r"(GPU|[0-9a-fA-F]{8})-[0-9a-fA-F-]{1,64}"
+"""Matches the UUID of a GPU.  That of a Jetson has no prefix."""
 _BROKEN = r"\[(GPU is lost|GPU requires reset|Unknown Error)\]|ERR!"
 _NO_HANDLE = "Unable to determine the device handle"
 _NO_FIELD = "is not a valid field to query"
@@ -73,19 +78,15 @@ def read(ask: Ask) -> Survey:
         if not devices:
             message = " ".join(listed.split())[:200] or "it prints nothing"
             return failed(f"nvidia-smi lists no GPU: {message}")
-        processes = _rows(ask(_PROCESSES), 4)
+        users = _users(ask, {uuid for uuid, row in rows.items() if row[4] == "Enabled"})
     except TimeoutError:
         return failed(f"nvidia-smi gave no answer within {ANSWER_S:.0f}s", lasts=False)
     except FileNotFoundError:
         return failed("nvidia-smi is not on the PATH")
     except OSError as error:
         return failed(f"nvidia-smi cannot be run: {error}")
-    by_uuid = {device["uuid"]: device for device in devices}
-    for uuid, pid, used, path in reversed(processes):
-        program = os.path.basename(path)
-        if uuid in rows and _computes(program, used, has_display=rows[uuid][4] == "Enabled"):
-            name = "" if path.startswith("[") else f" ({program[:40]})"
-            by_uuid[uuid]["user"] = f"process {pid}{name}"
+    for device in devices:
+        device["user"] = users.get(device["uuid"], device["user"])
     is_plain = _NO_HANDLE not in listed and not any(device["fault"] for device in devices)
     return {"devices": devices, "fault": "", "lasts": False, "limit": None, "is_plain": is_plain}
 
@@ -112,22 +113,46 @@ def loads(ask: Ask) -> list[Load]:
     ]
 
 
-def _computes(program: str, used: str, *, has_display: bool) -> bool:
-    """Return whether a process on a GPU is a compute job, as opposed to a desktop or helper
-    program.
+def _users(ask: Ask, with_display: set[str]) -> dict[str, str]:
+    """Name a process that computes on each busy GPU, by the GPU's UUID.
 
-    `nvidia-smi` lists both sorts alike, because desktop programs use CUDA too.
+    `nvidia-smi` also lists desktop programs, because they use CUDA too.
     """
-    is_small = bool(re.fullmatch(_NUMBER, used)) and int(used) <= DESKTOP_MIB
-    is_window = has_display and is_small and not program.startswith("python")
-    return not (is_window or re.fullmatch(_HELPERS, program))
+    users: dict[str, str] = {}
+    traces: dict[str, str] = {}
+    for uuid, pid, used, path in _rows(ask(_PROCESSES), 4):
+        program = os.path.basename(path)
+        is_window = uuid in with_display and _is_small(program, used, DESKTOP_MIB)
+        if is_window or re.fullmatch(_HELPERS, program):
+            continue
+        name = "" if path.startswith("[") else f" ({program[:40]})"
+        # WSL2 lists living and dead processes alike.
+        is_nameless = (path, used) == ("[Not Found]", "[N/A]")
+        is_unseen = is_nameless and not (ask is ask_here and os.path.exists(f"/proc/{pid}"))
+        if is_unseen or _is_small(program, used, TRACE_MIB):
+            traces.setdefault(uuid, f"process {pid}{name}")
+        else:
+            users.setdefault(uuid, f"process {pid}{name}")
+    # A tiny program, or one in another container, may compute all the same.
+    if traces.keys() - users.keys():
+        for uuid, _, percent, _ in loads(ask):
+            if uuid in traces and (percent or 0) > IDLE_PERCENT:
+                users.setdefault(uuid, traces[uuid])
+    return users
+
+
+def _is_small(program: str, used: str, most_mib: int) -> bool:
+    """Return whether a program is known to hold at most `most_mib`.  Python may soon take more."""
+    if program.startswith("python") or not re.fullmatch(_NUMBER, used):
+        return False
+    return int(used) <= most_mib
 
 
 def _rows(output: str, columns: int) -> list[list[str]]:
     """Parse the CSV rows of `nvidia-smi`, skipping warnings.  Only the last column may have
     commas."""
     rows = ([cell.strip() for cell in line.split(",", columns - 1)] for line in output.splitlines())
-    return [row for row in rows if len(row) == columns and re.fullmatch(_UUID, row[0])]
+    return [row for row in rows if len(row) == columns and re.fullmatch(UUID, row[0])]
 
 
 def _device(*row: str) -> Device:

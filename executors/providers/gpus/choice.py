@@ -204,7 +204,7 @@ def why_never(
     there = some([f"{some(names)}: {text}" for text, names in alike.items()], NAMED_MAX, "; ")
     asked = f"{requirement} for a gang of {nodes}" if nodes > 1 else str(requirement)
     if all(survey["fault"] for survey in surveys.values()):
-        remedy = "make `nvidia-smi` work there, or remove gpu"
+        remedy = "gpu is only for NVIDIA's devices, so make `nvidia-smi` work there, or remove gpu"
     else:
         remedy = "change gpu or count" if nodes > 1 else "change gpu"
     return f"{asked} cannot be met ({there})", remedy

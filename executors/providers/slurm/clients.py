@@ -15,6 +15,7 @@ from cluster_reconciler.executors.providers.remote.transport.programs import (
     NotRun,
     Programs,
 )
+from cluster_reconciler.executors.providers.slurm.jobs import SPENT
 from cluster_reconciler.executors.providers.slurm.peers import Peers
 from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE, is_controller
 from cluster_reconciler.messages import Disposition
@@ -100,6 +101,7 @@ _MISUSED = re.compile(r'(?m)^(Try "sbatch|sbatch: error|sbatch: .*option).*\s*\Z
 _KEYS = {
     "option '--|invalid --": "`sbatch`",
     "account or account/partition": "`account`, and whether it may use this `partition`",
+    SPENT: "whether the allocation of `account` or `qos` is spent, or too small for `time`",
     "(?:invalid|no) partition": "`partition`",
     "time limit is invalid|time specification|WallDuration|PartitionTimeLimit": "`time`",
     "memory|M(?:ax|in)Mem": "`memory`",

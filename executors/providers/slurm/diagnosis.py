@@ -9,16 +9,17 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from cluster_reconciler.executors.machines import Throttled
+from cluster_reconciler.executors.machines import NoQuota, Throttled
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.keeper_program import in_new_python
 from cluster_reconciler.executors.providers.remote.transport.channel import last_line
-from cluster_reconciler.executors.providers.slurm import partitions, request
+from cluster_reconciler.executors.providers.slurm import partitions, quotas, request
 from cluster_reconciler.executors.providers.slurm.clients import Clients, failure_of_sbatch
 from cluster_reconciler.executors.providers.slurm.limits import QueueLimits
 from cluster_reconciler.executors.providers.slurm.request import SlurmOptions
 from cluster_reconciler.executors.renting import Finding, failed_check
 from cluster_reconciler.messages import RunNodeGroupSpec
+from cluster_reconciler.messages.uncoded import split_cause
 
 OLDEST = (20, 11)
 """The oldest supported Slurm release, which is the first with `srun --overlap`."""
@@ -235,9 +236,18 @@ def _estimate(
 
 
 def _trial(clients: Clients, topic: str, options: SlurmOptions, words: Sequence[str]) -> Finding:
-    names, estimate = _estimate(clients, options, words)
+    try:
+        names, estimate = _estimate(clients, options, words)
+    except Throttled as error:
+        raise quotas.explained(clients, error, words) from None
     if obstacle := _obstacle(clients, topic, names, options, _KEYS):
         return obstacle
+    account = options.account or _default(clients, "account")
+    qos = options.qos or _default(clients, "qos")
+    has_gpus = bool(options.resources.gpus)
+    if spent := quotas.spent_allocation(clients, account, qos, has_gpus=has_gpus):
+        # It is no error, since a QoS may override the limit, or the site may not enforce it.
+        return Finding(topic, "warning", *split_cause(spent))
     if estimate is None:
         return Finding(topic, "ok", "Slurm would accept its jobs")
     start = time.strftime("%b %d %H:%M", time.localtime(int(estimate[1])))
@@ -269,7 +279,7 @@ def _of_gang(
 
 
 def _failed(topic: str, error: ProviderError) -> Finding:
-    if isinstance(error, Throttled):
+    if isinstance(error, Throttled) and not isinstance(error, NoQuota):
         return failed_check(topic, error, "try again later; nodes would wait", is_passing=True)
     return failed_check(topic, error, "see whether `sinfo` works there")
 

@@ -66,6 +66,8 @@ _NEVER = {
     ),
     "DependencyNeverSatisfied": "its dependency cannot be met any more; change `sbatch`",
 }
+SPENT = r"(Assoc|QOS)Grp(\w+(?<!Run)Minutes|Wall)(Limit)?"
+"""Matches the reasons for limits on all the time used so far, which no job's end gives back."""
 _WAITS = {
     "None|WaitingForScheduling": "Slurm has not looked at it yet",
     "Priority": "other jobs come first",
@@ -220,6 +222,7 @@ class Job(NamedTuple):
             is_queued=True,
             is_placed=self.state == "CONFIGURING",
             wait_kind=WaitKind.QUEUE,
+            needs_user=self.lacks_allocation,
             # Of several partitions, Slurm gives the reason of the one that it has tried last.
             never_starts=bool(never) and "," not in self.partitions,
         )
@@ -235,13 +238,28 @@ class Job(NamedTuple):
         return bool(_words(_NEVER, self.reason_code)) and "," not in self.partitions
 
     @property
+    def lacks_allocation(self) -> bool:
+        """Return whether the job waits until its account or QoS is granted more time."""
+        return self.state == "PENDING" and bool(re.fullmatch(SPENT, self.reason_code))
+
+    def _spent(self) -> str:
+        if self.reason_code.startswith("QOS"):  # It may be that of the partition.
+            owner = "its QoS"
+            keys = "`qos` or `account`"
+        else:
+            owner = f"the account {self.account}"
+            keys = "`account`"
+        cause = f"the allocation of {owner} is spent, or too small for it"
+        return f"{cause}; ask the site for more, lower `time`, or change {keys}"
+
+    @property
     def is_held(self) -> bool:
         """Return whether the job waits for `scontrol release`, as after a failed Prolog."""
         return self.state == "PENDING" and bool(re.search("(?i)h[eo]ld", self.reason_code))
 
     def _wait(self, never: str | None) -> str:
-        if never:
-            cause, advice = split_cause(never)
+        if never or self.lacks_allocation:
+            cause, advice = split_cause(never or self._spent())
             if _OF_RECONCILER.search(self.name):
                 advice = "`reconciler_sbatch` sets its options"
             return f"is queued, but {cause} ({self.reason_code}); {advice}"

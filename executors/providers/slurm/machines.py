@@ -40,7 +40,13 @@ from cluster_reconciler.executors.providers.remote.machines.listing import SLOW_
 from cluster_reconciler.executors.providers.remote.machines.unfit_hosts import UnfitHosts
 from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
 from cluster_reconciler.executors.providers.remote.transport.host_names import parse_host
-from cluster_reconciler.executors.providers.slurm import allocations, diagnosis, jobs, partitions
+from cluster_reconciler.executors.providers.slurm import (
+    allocations,
+    diagnosis,
+    jobs,
+    partitions,
+    quotas,
+)
 from cluster_reconciler.executors.providers.slurm.accounts import JobAccounting
 from cluster_reconciler.executors.providers.slurm.builds import LoginBuilds
 from cluster_reconciler.executors.providers.slurm.clients import Clients
@@ -257,11 +263,17 @@ class SlurmMachines:
             if isinstance(error, Throttled) or error.error.needs_user:  # No job is on its way.
                 with self._lock:
                     self._records.discard(record)
-            raise
+            if self._has_jobs():  # They explain a limit, without another question to Slurm.
+                raise
+            raise quotas.explained(self._clients, error, words) from None
         with self._lock:
             self._records.confirm(record, job)
             self._submitted.add(job)
         return job
+
+    def _has_jobs(self) -> bool:
+        with self._lock:
+            return bool(self._submitted) or not all(job.is_over for job in self._listed.values())
 
     def has_unanswered(self, run_id: RunId) -> bool:
         """Return whether a job of the run may be on its way into the queue."""

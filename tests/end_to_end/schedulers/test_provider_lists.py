@@ -5,7 +5,6 @@ import socket
 import uuid
 from pathlib import Path
 
-import psutil
 import pytest
 
 from tests.kits.docker.engines import IMAGE, own_engine
@@ -55,6 +54,8 @@ def await_running(user, provider):
 
 def processes_of(command):
     """Return those that run it.  All kinds run on this machine, so its /proc shows them."""
+    import psutil  # It does not load under the stand-in for macOS.
+
     processes = psutil.process_iter(["cmdline"])
     return {one for one in processes if one.info["cmdline"] == command.split()}
 

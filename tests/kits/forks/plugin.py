@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.kits.forks.client import ForkingPopen, fork_server
-from tests.kits.suites import suite_of
+from tests.kits.suites import lacks_linux, suite_of
 
 
 def pytest_addoption(parser):
@@ -20,7 +20,7 @@ def pytest_addoption(parser):
 def _forks(item):
     if item.config.option.real_starts or item.get_closest_marker("real_start"):
         return False
-    return suite_of(item) in {"process", "server"}
+    return suite_of(item) in {"process", "server"} and not lacks_linux(item)
 
 
 @pytest.hookimpl(trylast=True)

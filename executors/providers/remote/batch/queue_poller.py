@@ -533,7 +533,12 @@ class QueuePoller:
 
 def wait_in_queue(machine: Machine, *, unreachable: bool = False) -> Wait:
     """Return the status that says why a node's machine is waiting in the scheduler's queue."""
-    return scheduler_wait(machine.waiting or "its turn", machine.wait_kind, unreachable=unreachable)
+    return scheduler_wait(
+        machine.waiting or "its turn",
+        machine.wait_kind,
+        unreachable=unreachable,
+        needs_user=machine.needs_user,
+    )
 
 
 def _gap(age: float) -> float:

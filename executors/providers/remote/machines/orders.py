@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 from msgspec import Struct
 
 from cluster_reconciler.executors.fleet import Avoided
-from cluster_reconciler.executors.machines import OfferGone, Order, Starter, Throttled
+from cluster_reconciler.executors.machines import NoQuota, OfferGone, Order, Starter, Throttled
 from cluster_reconciler.executors.provider import ProviderError, Wait, scheduler_wait
 from cluster_reconciler.executors.providers.common.options import RemoteOptions
 from cluster_reconciler.executors.providers.common.ownership import STARTER
@@ -125,6 +125,7 @@ class _RefusedLine(Struct):
     """
 
     reason: str = ""
+    needs_user: bool = False
     free_at: float = 0.0
     pause: float = 0.0
     served_at: float = 0.0
@@ -138,7 +139,7 @@ class _RefusedLine(Struct):
 
     @property
     def wait(self) -> Wait:
-        return scheduler_wait(self.reason, WaitKind.QUEUE)
+        return scheduler_wait(self.reason, WaitKind.QUEUE, needs_user=self.needs_user)
 
 
 class Refusals:
@@ -202,6 +203,7 @@ class Refusals:
             least = (refusal.error.retry_after or timedelta(0)).total_seconds()
             line.reason, line.free_at = str(refusal), now + max(line.pause, least)
             line.asked_at[identity], line.vacancies = now, 0
+            line.needs_user = isinstance(refusal, NoQuota)
             return line.wait
 
     def has_tried(self, identity: AttemptIdentity, *, has_machine: bool) -> None:
@@ -214,6 +216,7 @@ class Refusals:
                 line.trying = None
                 if has_machine:
                     line.pause, line.served_at = 0.0, monotonic()
+                    line.needs_user = False
                     line.vacancies = max(0, line.vacancies - 1)
                     line.asked_at.pop(identity, None)
 

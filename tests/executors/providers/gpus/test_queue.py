@@ -1,5 +1,6 @@
 """Who gets which device, and who waits.  Leases are made here, and no command is started."""
 
+import os
 from contextlib import ExitStack, closing
 
 import pytest
@@ -110,6 +111,7 @@ def test_a_node_is_assigned_only_gpus_that_cuda_visible_devices_allows(machine, 
         ({"gpu": 1, "env": {"CUDA_VISIBLE_DEVICES": ""}}, "", "that is not in CUDA_VISIBLE_DEV"),
         ({"gpu": 1}, "mismatch", "Driver/library version mismatch"),
         ({"gpu": 1}, "absent", "nvidia-smi is not on the PATH"),
+        ({"gpu": "MI300X"}, "absent", "gpu is only for NVIDIA's devices"),
     ],
 )
 def test_an_impossible_gpu_request_fails_immediately_and_is_reported_by_doctor(
@@ -150,3 +152,42 @@ def test_a_group_that_requests_no_gpu_skips_nvidia_smi_and_writes_no_reservation
 ):
     assert run("run").ask() == ""
     assert (machine.calls(), [*bench.home.iterdir()]) == ([], [])
+
+
+DESKTOP = {"pid": 7, "used_memory": 13, "process_name": "/usr/bin/kwin_wayland"}
+DEAD = {"pid": 2**22 + 1, "used_memory": "[N/A]", "process_name": "[Not Found]"}
+"""WSL2 lists a process in this way.  Linux has no such pid."""
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(
+    ("processes", "readings", "is_free"),
+    [
+        ([DESKTOP], {}, True),
+        ([DESKTOP], {"utilization.gpu": 95}, False),
+        ([DESKTOP | {"process_name": "python3"}], {}, False),
+        ([DESKTOP, {"pid": 8, "used_memory": 300, "process_name": "gmx"}], {}, False),
+        ([DEAD], {"utilization.gpu": 7}, True),
+        ([DEAD], {"utilization.gpu": "[N/A]"}, True),
+        ([DEAD], {"utilization.gpu": 95}, False),
+        ([DEAD], {"memory.used": 14400}, False),
+        ([DEAD | {"pid": os.getpid()}], {}, False),
+        ([DEAD | {"used_memory": 300}], {}, False),
+    ],
+)
+def test_a_job_gets_a_gpu_with_traces_of_other_programs_unless_one_computes(
+    machine, run, processes, readings, is_free
+):
+    machine.set(0, processes=processes, **readings)
+
+    assert run("run", gpu=1).ask() == ("0" if is_free else "1")
+
+
+@pytest.mark.process
+def test_a_jetsons_gpu_goes_to_one_run_at_a_time(machine, run):
+    unreported = "memory.total", "memory.used", "display_active", "compute_mode", "utilization.gpu"
+    orin = {"uuid": "0a1b2c3d-1111-5222-9333-444455556666", "name": "Orin (nvgpu)"}
+    machine.set(devices=[orin | dict.fromkeys(unreported, "[N/A]")])
+
+    assert run("first", gpu="Orin").ask() == "0"
+    assert "w-0 of run first" in run("second", gpu=1).ask()

@@ -8,7 +8,8 @@ import pytest
 from cluster_reconciler.executors.providers.slurm.clients import Clients
 from cluster_reconciler.executors.providers.slurm.machines import SlurmMachines
 from tests.kits.schedulers.slurm_kit import SERVICE, project
-from tests.kits.waiting import DEADLINE_S
+from tests.kits.variants import proofs
+from tests.kits.waiting import DEADLINE_S, until
 
 __all__ = ["project"]
 
@@ -222,3 +223,86 @@ def test_doctor_says_that_a_coordinator_can_read_the_secrets_of_jobs_and_one_can
         assert not colleague_reads()
         slurm.admin("sacctmgr", "-i", "add", "coordinator", "account=lab", "names=daemon")
         slurm.until(colleague_reads)
+
+
+NOTIFY = 'notify = [{ command = "cat >>told", on = ["no_machines"] }]'
+
+
+@contextmanager
+def limited(slurm, whose, limit, value=0):
+    change = f"sacctmgr -i modify {whose} set {limit}="
+    shown = f"{limit.rpartition('=')[2]}={value}("
+    with changed(slurm, f"{change}{value}", f"{change}-1"):
+        slurm.until(lambda: shown in slurm.admin("scontrol", "show", "assoc"))
+        yield
+    slurm.until(lambda: shown not in slurm.admin("scontrol", "show", "assoc"))
+
+
+@pytest.mark.parametrize(
+    ("whose", "limit", "code", "words"),
+    [
+        ("user alice", "MaxSubmitJobs", 1, "set `account`"),
+        ("account lab", "GrpTRESMins=billing", 0, "account lab is spent"),
+        *proofs(
+            ("account lab", "GrpSubmitJobs", 1, "change `account`"),
+            ("user alice", "GrpTRESMins=cpu", 0, "account lab is spent"),
+            ("account root", "GrpWall", 0, "is spent"),
+            ("qos normal", "GrpTRESMins=cpu", 0, "change `qos`"),
+        ),
+    ],
+)
+def test_a_job_waits_for_a_closed_or_spent_account_and_the_user_is_told(
+    project, slurm, whose, limit, code, words
+):
+    project.write(f'time = "10m"\nqos = "normal"\n{JOB}', top=NOTIFY)
+    project.before("id", "echo alice; exit")  # The clients act as her.
+    (told := project.folder / "told").touch()
+
+    with limited(slurm, whose, limit):
+        assert words in " ".join(project.run("doctor", code=code).split())
+        project.run("up", "-d")
+
+        until(lambda: words in told.read_text(), project.nodes)
+        [node] = project.until_waiting(words)
+        assert (node["wait_kind"], node["needs_user"], node["last_failure"]) == (
+            "queue",
+            True,
+            None,
+        )
+        assert words in " ".join(project.run("status").split())
+        project.run("down", code=None)
+
+
+def test_a_submit_limit_that_the_users_own_job_fills_is_an_ordinary_wait(project, slurm):
+    project.write(JOB)
+    with limited(slurm, "user alice", "MaxSubmitJobs", 1):
+        submit(slurm)
+
+        assert "`account`" not in project.run("doctor")
+        project.start("up")
+        [node] = project.until_waiting("AssocMaxSubmitJobLimit")
+        assert not node["needs_user"]
+
+
+@pytest.mark.proof
+def test_doctor_ignores_spent_gpu_time_for_a_job_without_gpus(project, slurm):
+    project.write(JOB)
+    project.before("id", "echo alice; exit")
+    with limited(slurm, "account lab", "GrpTRESMins=gres/gpu"):
+        assert "spent" not in project.run("doctor")
+        project.write(f"gpu = 1\n{JOB}")
+        assert "spent" in project.run("doctor")
+
+
+@pytest.mark.proof
+def test_a_job_runs_once_a_hidden_allocation_is_renewed(project, slurm):
+    project.write(f'time = "10m"\n{JOB}')
+    project.before("scontrol", 'case "$*" in *assoc_mgr*) exit 1; esac')
+    with limited(slurm, "account lab", "GrpTRESMins=billing"):
+        project.run("up", "-d")
+        project.until_waiting("AssocGrpBillingMinutes")
+        assert "account lab is spent" in " ".join(project.run("doctor").split())
+
+        slurm.admin("sacctmgr", "-i", "modify", "account", "lab", "set", "GrpTRESMins=billing=9999")
+
+        project.run("wait")

@@ -7,7 +7,7 @@ from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.providers.remote.transport.programs import Finished, Programs
 from cluster_reconciler.executors.providers.slurm import partitions
 from cluster_reconciler.executors.providers.slurm.clients import failure_of_sbatch
-from cluster_reconciler.executors.providers.slurm.jobs import Job
+from cluster_reconciler.executors.providers.slurm.jobs import BLANK, Job
 from cluster_reconciler.executors.providers.slurm.limits import QueueLimits
 from cluster_reconciler.executors.providers.slurm.request import (
     SlurmOptions,
@@ -298,3 +298,22 @@ def test_gang_members_get_separate_slurm_jobs_only_if_their_script_uses_srun_out
     keys = f'count = 2\ntogether = true\ncopy = "{tmp_path}"'
     [group] = read(FILE.format("", keys)).loaded.shape.groups
     assert shares_job(group.shape, group.boot) == is_one_job
+
+
+@pytest.mark.parametrize(
+    ("reason", "is_spent"),
+    [
+        ("AssocGrpBillingMinutes", True),
+        ("AssocGrpCPUMinutesLimit", True),
+        ("QOSGrpGRESMinutes", True),
+        ("AssocGrpWallLimit", True),
+        ("AssocGrpBillingRunMinutes", False),
+        ("QOSGrpCPURunMinutesLimit", False),
+        ("AssocGrpBilling", False),
+    ],
+)
+def test_only_a_limit_on_all_time_used_is_a_spent_allocation(reason, is_spent):
+    machine = BLANK._replace(state="PENDING", reason_code=reason).machine(None)
+
+    assert (machine.needs_user, "is spent" in machine.waiting) == (is_spent, is_spent)
+    assert not machine.never_starts

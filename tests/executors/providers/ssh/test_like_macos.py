@@ -23,6 +23,11 @@ TRAIN = """echo "started with $(cat data)"
 until [ -e "$GO" ]; do sleep 0.05; done
 head -c 20000000 /dev/zero > model
 """
+CAFFEINATE = """#!/bin/sh
+echo $$ "$@" >>"$0.calls"
+exec tail --pid="$3" -s 0.1 -f /dev/null
+"""
+"""As in its manual, `-w PID` makes it last until that process has ended."""
 
 
 class Mac:
@@ -37,10 +42,23 @@ class Mac:
             "XDG_STATE_HOME": str(folder / ("long" * 25)),
         }
         self.more = {}
+        self.caffeinate = folder / "of-macos/caffeinate"
+        self.caffeinate.parent.mkdir()
+        self.caffeinate.write_text(CAFFEINATE)
+        self.caffeinate.chmod(0o755)
+        self.calls = self.caffeinate.with_suffix(".calls")
+        self.calls.touch()
+
+    def kept_awake(self):
+        """Return the arguments of each `caffeinate` that still runs."""
+        calls = (line.split(" ", 1) for line in self.calls.read_text().splitlines())
+        return [words for pid, words in calls if os.path.exists(f"/proc/{pid}/cwd")]
 
     def __call__(self, *words, code=0):
+        env = {**os.environ, **self.more, **self.variables}
+        env["PATH"] += f":{self.caffeinate.parent}"
         done = subprocess.run(
-            [*PROGRAM, *words], cwd=self.folder, env={**os.environ, **self.more, **self.variables},
+            [*PROGRAM, *words], cwd=self.folder, env=env,
             stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=DEADLINE_S, check=False,
         )  # fmt: skip
         assert not self.log.exists(), self.log.read_text()
@@ -191,3 +209,83 @@ def test_fetch_renames_outputs_that_collide_on_a_case_insensitive_disk(tmp_path,
         "Log": "Log", "log~2": "log", "runs/a": "runs/a", "Runs~2/a": "Runs/a", "Runs~2/b": "Runs/b",
         "LOG~3": "log",
     }  # fmt: skip
+
+
+def write_waiting_job(mac, lab, *, top="", restart="never"):
+    """Write a shape file whose command runs until the returned file exists."""
+    mac.folder.mkdir()
+    go = mac.folder / "go"
+    (mac.folder / "cluster.toml").write_text(
+        f"{top}\n[providers.ssh]\nhosts = {[lab.host().name]}\nssh_config = '{lab.config}'\n"
+        f"[groups.w]\nprovider = 'ssh'\nrestart = '{restart}'\n"
+        f"command = 'until [ -e {go} ]; do sleep 0.1; done'\n"
+    )
+    return go
+
+
+@pytest.mark.server
+def test_a_mac_stays_awake_while_a_job_needs_it_and_no_longer(mac, lab):
+    go = write_waiting_job(mac, lab)
+
+    mac("up", "-d", "--keep")
+    [run] = json.loads(mac("ps", "--json"))["runs"]
+    until(lambda: mac.kept_awake() == [f"-i -w {run['pid']}"], mac.kept_awake)
+
+    go.touch()
+    until(lambda: not mac.kept_awake(), "the job has ended")
+
+    go.unlink()
+    mac("restart", "w")
+    until(mac.kept_awake, "the job runs again")
+
+    mac("down")
+    until(lambda: not mac.kept_awake(), "the run has ended")
+
+
+@pytest.mark.proof
+def test_a_mac_may_sleep_once_its_job_finishes_alone(mac, lab):
+    write_waiting_job(mac, lab, top="unattended = 'finish'")
+
+    mac("up", "-d")
+
+    until(lambda: not mac.kept_awake(), "the job has begun")
+    assert "you can leave now" in mac("status")
+    mac("down")
+
+
+@pytest.mark.proof
+def test_a_service_does_not_keep_a_mac_awake(mac, lab):
+    write_waiting_job(mac, lab, restart="always")
+
+    mac("up", "-d")
+    mac("down")
+
+    assert mac.calls.read_text() == ""
+
+
+@pytest.mark.proof
+def test_without_caffeinate_a_job_runs_with_one_warning(mac, lab):
+    go = write_waiting_job(mac, lab)
+    mac.caffeinate.unlink()
+
+    mac("up", "-d", "--keep")
+    until(lambda: "may fall asleep" in mac("events"), "it warns")
+    go.touch()
+
+    mac("wait")
+    assert mac("events").count("may fall asleep") == 1
+    mac("down")
+
+
+@pytest.mark.process
+@pytest.mark.real_start
+def test_on_macos_pytest_starts_and_skips_what_needs_linux(mac, repository):
+    env = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
+    words = "-m", "", "--maxprocesses=1", "-pno:cacheprovider", "-k", "imported or signals"
+
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", *words, __file__], cwd=repository,
+        env=env | mac.variables, capture_output=True, text=True, timeout=DEADLINE_S, check=False,
+    )  # fmt: skip
+
+    assert "1 passed, 1 skipped" in done.stdout, done.stdout + done.stderr

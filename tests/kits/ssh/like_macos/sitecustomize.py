@@ -33,7 +33,7 @@ SOCKET_PATH_MAX, FILES_MAX = 103, 10_240
 
 
 def refuse(what, error):
-    with open(os.environ["LIKE_MACOS_LOG"], "a") as log:
+    with open(os.environ.get("LIKE_MACOS_LOG", os.devnull), "a") as log:
         print(what, file=log)
     raise error
 
