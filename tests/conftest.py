@@ -55,6 +55,11 @@ for name in list(os.environ):
         del os.environ[name]
 os.environ.update(TERM="xterm", HISTFILE="")
 
+# That has removed PYTHONPATH, but the stand-in for macOS must also reach the workers of xdist.
+customized_in = Path(getattr(sys.modules.get("sitecustomize"), "__file__", "")).parent
+if customized_in.name == "like_macos":
+    os.environ["PYTHONPATH"] = str(customized_in)
+
 # Tests compare the modes of the files that they create.
 os.umask(0o022)
 

@@ -5,9 +5,12 @@ fail a correct test, or hide a leak.
 """
 
 import os
+import sys
 import threading
 from contextlib import suppress
 from pathlib import Path
+
+import pytest
 
 from cluster_reconciler.executors.log import logger
 from tests.kits.waiting import DEADLINE_S, until
@@ -41,6 +44,8 @@ def _threads():
 
 
 def _open_files():
+    if sys.platform != "linux":
+        pytest.skip("needs Linux")
     files = set()
     for descriptor in list(Path("/proc/self/fd").iterdir()):
         with suppress(FileNotFoundError):  # It was closed after the listing.
