@@ -24,7 +24,9 @@ LAYER_FOLDER = "layer"
 LAYER_VARIABLE = "CLUSTER_RECONCILER_LAYER"
 """The variable by which the Python of a shared environment finds the node's layer."""
 INHERITED_VARIABLE = "_RECONCILER_INHERITED"
-"""The variable that names those `PACKAGE_PATHS` in a local node's spec that are not its group's."""
+"""The variable that names the `PACKAGE_PATHS` which the group does not set.  A keeper could not
+tell, because its spec also has the login's variables.
+"""
 _R_PATHS = "R_LIBS", "R_LIBS_USER", "R_LIBS_SITE"
 PACKAGE_PATHS = "PYTHONPATH", *_R_PATHS
 _FIRST_R_LIBS = "_RECONCILER_R_LIBS"
@@ -116,7 +118,7 @@ def activated(
         active.pop(name, None)
     if _is_conda(environment):
         variables = read_record(environment, "conda-meta/state").get("env_vars", {})
-        chosen.update((name, text) for name, text in variables.items() if name not in own)
+        chosen.update((name, text) for name, text in variables.items() if name not in of_group)
         active.setdefault("PYTHONNOUSERSITE", "1")  # ~/.local would hide the environment's.
         active.update(chosen, CONDA_PREFIX=environment, CONDA_DEFAULT_ENV=environment)
         for name in "VIRTUAL_ENV", "CONDA_SHLVL":

@@ -1,5 +1,6 @@
 """A job runs with its environment's packages and with uv, whatever the host's login has set."""
 
+import os
 import re
 import subprocess
 import zipfile
@@ -33,8 +34,9 @@ def host(user, monkeypatch):
     (home / "code").mkdir()
     monkeypatch.setenv("SSH_AUTH_SOCK", "")
     monkeypatch.setenv("PYTHONPATH", f"{home}/login")
+    path = f"{os.path.dirname(node_python())}:/usr/bin:/bin"
     with Lab(home / "lab", QUICK) as lab:
-        lab.host(f"Match all\nSetEnv PYTHONPATH={home}/login HOME={home}")
+        lab.host(f"SetEnv PYTHONPATH={home}/login HOME={home} PATH={path}")
         yield
 
 
@@ -84,7 +86,7 @@ def test_packages_come_from_the_group_then_from_the_environment_then_from_the_ho
 
 def test_exec_has_the_same_packages_behind_a_login_shell(user):
     write(user, w='command = "sleep 300"\nshell = "bash -l"')
-    user("up -d --wait")
+    user("up -d")
 
     assert "tiny 1.0" in user("exec w-0 -- tiny")
     user("down")
@@ -124,7 +126,7 @@ def test_a_host_without_uv_needs_an_index_only_for_a_job_that_calls_it(user):
             offered.write(UV, "uv-1.0.data/scripts/uv")
     user("up")
 
-    # then the job has it, and its output has nothing of the installation
+    # then the job has it
     assert seen(user)["uv"] == "1.0 login"
 
 

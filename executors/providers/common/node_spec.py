@@ -13,6 +13,7 @@ from hashlib import sha256
 
 from cluster_reconciler.executors import requirements
 from cluster_reconciler.executors.durations import parse_text
+from cluster_reconciler.executors.node.machine import INHERITED_VARIABLE, PACKAGE_PATHS
 from cluster_reconciler.executors.node.protocol import Life, Ready, Spec
 from cluster_reconciler.executors.provider import BootstrapContext, ProviderError
 from cluster_reconciler.executors.providers.common.keeper_program import environment_program
@@ -170,6 +171,8 @@ def shell_of(boot: BootSpec) -> list[str]:
 
 def _add_environment(spec: Spec, lifecycle: Lifecycle) -> None:
     packed = requirements.with_digest(lifecycle.requirements_digest, lifecycle.requirements)
+    of_login = (name for name in PACKAGE_PATHS if name not in spec["env"])
+    spec["env"][INHERITED_VARIABLE] = " ".join(of_login)
     spec["environment"] = {
         "digest": lifecycle.environment_digest,
         "name": packed.name if packed else os.path.basename(lifecycle.requirements),

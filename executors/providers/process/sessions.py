@@ -10,7 +10,6 @@ from pathlib import Path
 from time import monotonic
 
 from cluster_reconciler.executors.node.keeper.logs import encoded
-from cluster_reconciler.executors.node.machine import INHERITED_VARIABLE, PACKAGE_PATHS
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.provider import (
     BootstrapContext,
@@ -326,7 +325,7 @@ def local_spec(
     others = os.environ.keys() - inherited.keys() if inherits_all else ()
     more = {name: os.environ[name] for name in others if not NEVER_INHERITED.fullmatch(name)}
     # The output is stored, and must not show what the user has never named.
-    secrets = [text for name, text in more.items() if looks_like_secret(LITERAL + text, name)]
+    secrets = (text for name, text in more.items() if looks_like_secret(LITERAL + text, name))
     with suppress(ProviderError):  # A job keeps its working path if its provider is renamed.
         above = path.parent.parent.parent
         if above.name == "providers" and above.parent.resolve() == default_state_dir().resolve():
@@ -337,8 +336,6 @@ def local_spec(
         environment["may_borrow"] = False
         environment["state_dir"] = spec.get("stable_home", "")
         spec = {**spec, "environment": environment}
-        of_login = (name for name in PACKAGE_PATHS if name not in spec["env"])
-        more[INHERITED_VARIABLE] = " ".join(of_login)
     return {
         **spec,
         "folder": str(path),
