@@ -14,23 +14,22 @@ from typing import Any
 from urllib.parse import unquote
 
 from cluster_reconciler.executors import requirements
+from cluster_reconciler.executors.own_packages import entries
 from cluster_reconciler.executors.providers import extras
 from cluster_reconciler.executors.requirements import LOCK, OWN_CODE, PROJECT, UnusableRequirements
 from cluster_reconciler.executors.text import some
 
-_USUAL_FILES = (
-    PROJECT,
-    "environment.yml",
-    "environment.yaml",
-    "requirements.txt",
-    "binder/environment.yml",
-)
-"""In order of preference: a lock pins everything, and conda's file often includes pip's."""
 _EXPORT_POETRY = (
     "run `poetry export --without-hashes -o requirements.txt`, which needs poetry-plugin-export, "
     "and name that file"
 )
-_INSTEAD_OF = {LOCK: f"name the {PROJECT} beside it", "poetry.lock": _EXPORT_POETRY}
+_USE_INSTALL = 'write install = "." in place of requirements'
+_INSTEAD_OF = {
+    LOCK: f"name the {PROJECT} beside it",
+    "poetry.lock": _EXPORT_POETRY,
+    "setup.py": _USE_INSTALL,
+    "setup.cfg": _USE_INSTALL,
+}
 _NO_SOURCES = "UV_NO_SOURCES"
 _GIT_URL = r"\bgit\+\w+://[^/\s]*(?P<path>/[^\s@#?;]+)(@(?P<revision>[^\s#?;]+))?"
 _PINNED = r"[0-9a-fA-F]{7,64}|v?\d+\.\d+\.\d+|\$\{\w+\}"
@@ -69,7 +68,7 @@ def _check_project(path: Path, variables: Container[str]) -> None:
     has_packages = _table(project, "project").get("dependencies") or lock.count("[[package]]") > 1
     if of_poetry and not has_packages:
         cause = "its dependencies are in [tool.poetry], which uv does not read"
-        raise UnusableRequirements(cause, _EXPORT_POETRY)
+        raise UnusableRequirements(cause, f"{_USE_INSTALL}, or {_EXPORT_POETRY}")
     if names := _outdated_packages(path, variables):
         cause = f"{LOCK} is outdated: it does not meet {PROJECT} in {some([*names], 3)}"
         remedy = "run `uv lock`"
@@ -88,7 +87,12 @@ def _outdated_packages(project: Path, variables: Container[str]) -> tuple[str, .
 
     settings = _table(_text(project.with_name("uv.toml")))
     no_sources = _NO_SOURCES in variables or bool(settings.get("no-sources"))
-    return outdated_packages(_text(project), _text(project.with_name(LOCK)), no_sources=no_sources)
+    texts = _text(project), _text(project.with_name(LOCK))
+    for folder in entries.source_folders(str(project)):
+        member = folder.entry, _text(project.parent / folder.entry / PROJECT)
+        if names := outdated_packages(*texts, no_sources=True, member=member):
+            return tuple(f"{name} (of {folder.entry})" for name in names)
+    return outdated_packages(*texts, no_sources=no_sources)
 
 
 def notices_on_lock(file: str, variables: Container[str]) -> Iterator[str]:
@@ -125,33 +129,9 @@ def notices_on_command(command: str) -> Iterator[str]:
     """Yield a notice if a shell command plainly switches to another Python."""
     if match := re.search(_OTHER_PYTHON, command):
         yield (
-            f"`{match[1]}` puts another Python's packages before those of this file; remove it, "
+            f"`{match[1]}` puts another Python's packages before the environment's; remove it, "
             "and if you need that Python, set env.CLUSTER_RECONCILER_PYTHON to its full path"
         )
-
-
-def files_in(folder: Path) -> dict[str, UnusableRequirements | None]:
-    """Return the files that list a project's packages, the best first, each with its problem."""
-    project = _text(folder / PROJECT)
-    found: dict[str, UnusableRequirements | None] = {}
-    for name in _USUAL_FILES:
-        if not os.path.isfile(folder / name):
-            continue
-        if name == PROJECT and not _lists_packages(project):
-            continue
-        try:
-            checked_lines(str(folder / name))
-            found[name] = None
-        except UnusableRequirements as unusable:
-            found[name] = unusable
-    return dict(sorted(found.items(), key=lambda item: item[1] is not None))
-
-
-def _lists_packages(project: str) -> bool:
-    """Return whether a `pyproject.toml` has dependencies, and not only the settings of tools."""
-    table = _table(project, "project")
-    is_dynamic = "'dependencies'" in str(table.get("dynamic"))
-    return bool(table.get("dependencies") or is_dynamic or _table(project, "tool", "poetry"))
 
 
 def _is_code_in(folder: Path, line: str, url_path: str) -> bool:
