@@ -10,6 +10,7 @@ import pytest
 from cluster_reconciler.actors.cli.exit_codes import JOBS_FAILED
 from tests.kits.node_python import node_python
 from tests.kits.ssh.hosts import QUICK, Lab
+from tests.kits.waiting import until
 from tests.kits.wheels import UV, wheel, write_requirements
 
 pytestmark = [pytest.mark.process, pytest.mark.server]
@@ -85,8 +86,9 @@ def test_packages_come_from_the_group_then_from_the_environment_then_from_the_ho
 
 
 def test_exec_has_the_same_packages_behind_a_login_shell(user):
-    write(user, w='command = "sleep 300"\nshell = "bash -l"')
+    write(user, w='command = "touch ~/runs; sleep 300"\nshell = "bash -l"')
     user("up -d")
+    until((user.folder / "runs").exists, takes_s=20)
 
     assert "tiny 1.0" in user("exec w-0 -- tiny")
     user("down")

@@ -13,11 +13,10 @@ from typing import NamedTuple
 
 from cluster_reconciler.executors.node.environments import frontend, installer, software
 from cluster_reconciler.executors.node.environments.declared import Entry, Package, read_package
-from cluster_reconciler.executors.node.environments.marker import BuildFailed
+from cluster_reconciler.executors.node.environments.marker import LAYER_HOOK, BuildFailed
 from cluster_reconciler.executors.node.environments.sites import LAYER_VARIABLE
 from cluster_reconciler.executors.node.environments.workspace import Workspace
 
-_HOOK_MODULE = "_cluster_reconciler_layer"
 _HOOK = f'''\
 """Puts the packages of the node's `install` before those of this environment."""
 import os, site, sys
@@ -77,8 +76,8 @@ class Order(NamedTuple):
 def prepare(environment: str, names: frozenset[str]) -> None:
     """Make a new environment use each node's layer, which will have the packages `names`."""
     site = _site_of(environment)
-    (site / f"{_HOOK_MODULE}.py").write_text(_HOOK)
-    (site / "!layer.pth").write_text(f"import {_HOOK_MODULE}\n")  # They are read in sorted order.
+    (site / f"{LAYER_HOOK}.py").write_text(_HOOK)
+    (site / "!layer.pth").write_text(f"import {LAYER_HOOK}\n")  # They are read in sorted order.
     Path(environment, software.LAYERED_FILE).write_text("\n".join(sorted(names)))
 
 

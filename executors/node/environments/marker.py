@@ -7,6 +7,8 @@ from contextlib import suppress
 
 BUILT_FILE = "packages.list"
 """The file in an environment that names the packages which it had at the end of its build."""
+LAYER_HOOK = "_cluster_reconciler_layer"
+"""The module with which an environment of `install` finds each node's layer."""
 
 
 class BuildFailed(Exception):

@@ -8,7 +8,7 @@ import shlex
 import time
 from contextlib import suppress
 
-from cluster_reconciler.executors.node.environments.marker import sites_of
+from cluster_reconciler.executors.node.environments.marker import LAYER_HOOK, sites_of
 from cluster_reconciler.executors.node.machine import names_in, read_record, read_text
 
 SEARCH_S = 2.0
@@ -35,6 +35,9 @@ def _lost_file(environment: str, error: str) -> str:
         return f"{environment}/pyvenv.cfg"
     packages = [(of_conda, name) for name in names_in(of_conda) if name.endswith(".json")]
     for site in sites_of(environment):
+        hook = f"{site}/{LAYER_HOOK}.py"
+        if os.path.exists(f"{site}/!layer.pth") and not os.path.exists(hook):
+            return hook
         packages += ((site, name) for name in names_in(site) if name.endswith(".dist-info"))
     packages.sort(key=lambda package: package[1].partition("-")[0].lower() not in error.lower())
     for folder, name in packages:
