@@ -37,6 +37,9 @@ def build_once(link: str, build: Callable[[str], None], secrets: list[str]) -> N
                 shutil.rmtree(path, ignore_errors=True)  # A killed build has left it.
         if is_environment(link):
             say(f"the packages in {os.path.realpath(link)} have changed since it was built")
+        elif os.path.islink(link) and "UV_OFFLINE" not in os.environ:
+            # What has purged it may have hit the cache too, whose files uv does not check.
+            os.environ.setdefault("UV_NO_CACHE", "1")
         with suppress(FileNotFoundError):
             os.unlink(link)  # Its folder was removed or changed.
         folder = prefix + os.urandom(4).hex()

@@ -384,3 +384,11 @@ def test_the_library_of_r_comes_after_the_groups_and_before_the_hosts(tmp_path, 
     env = activated({"R_LIBS": "/host", "R_LIBS_USER": "/user"}, str(tmp_path), own)
 
     assert env["R_LIBS"] == f"{first}{tmp_path}/lib/R/library:/host"
+
+
+def test_a_removed_environment_is_not_built_from_a_cache_that_was_purged_with_it(host):
+    built = host.build("tiny")
+    next(host.folder.glob(".cache/uv/archive-*/*/tiny.py")).unlink()
+    shutil.rmtree(built)
+
+    assert host.run(f"{host.build('tiny')}/bin/tiny").stdout == "tiny 1.0\n"
