@@ -190,6 +190,9 @@ PROOFS = {
         "a task for each file, and shards, in turns with Snakemake and GNU parallel",
         "tests.proofs.folder_costs",
     ),
+    "install-costs": Proof(
+        "what `install` adds to a task, in turns with uv", "tests.proofs.install_costs"
+    ),
     "sheet-costs": Proof(
         "a sample sheet with files in its rows, in turns with Snakemake", "tests.proofs.sheet_costs"
     ),

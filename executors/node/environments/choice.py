@@ -30,7 +30,7 @@ _IGNORED_BY_UV = r"--(pre|prefer-binary|require-hashes|trusted-host|use-feature)
 _PASSED_OR_HARMLESS = (
     r"(extra-)?index-url|find-links|cert|constraint|config-file|(default-)?timeout|retries|user"
     r"|(no-)?cache-dir|disable-pip-version-check|root-user-action|break-system-packages|no-input"
-    r"|progress-bar|quiet|verbose|no-color|no-warn-.*|require-v(irtual)?env"
+    r"|progress-bar|quiet|verbose|no-color|no-warn-.*|require-v(irtual)?env|trusted-host"
 )
 _COUNTERPARTS = {
     "PIP_INDEX_URL": ("UV_DEFAULT_INDEX", "UV_INDEX_URL"),
@@ -84,6 +84,8 @@ def as_for_uv(sources: str, flags: str) -> tuple[str, dict[str, str]]:
     env = dict(os.environ)
     if "cert" in of_pip:
         env.setdefault("SSL_CERT_FILE", os.path.expanduser(of_pip["cert"]))
+    if "trusted-host" in of_pip and _configured(flags) != "uv":
+        env.setdefault("UV_INSECURE_HOST", " ".join(of_pip["trusted-host"].split()))
     of_project = ["uv.toml", "pyproject.toml"]
     if _configured(flags) != "pip" or _names_a_source(of_project, _DEFAULT_IN_A_FILE):
         return sources, env

@@ -73,6 +73,8 @@ def provide(key: str, order: layer.Order, secrets: list[str]) -> str:
     ]
     if not order.name.endswith((*CONDA_SUFFIXES, ".toml")):  # These choose their own Python.
         pythons.switch_if_unfit(build_files, is_chosen="chosen" in order.flags)
+    if order.name != "pyproject.toml" and "[tool.uv.sources" in "".join(build_files):
+        installer.say('`tool.uv.sources` counts only with requirements = "pyproject.toml"')
     note = Path(f"{key}-{_digest(build_files)}.last")
     link = os.path.join(os.path.dirname(key), installer.text_of(str(note)))
     if not is_complete(link):

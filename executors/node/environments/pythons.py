@@ -14,6 +14,7 @@ from cluster_reconciler.executors.node.environments.marker import BuildFailed
 from cluster_reconciler.executors.node.environments.tools import provide_uv
 
 _RANGE = r"""(?m)^[^#\n]*\b(?:requires-python|python_requires) *= *["']?([<>=!~][<>=!~\d.*, ]+)"""
+_RANGE_OF_POETRY = r'(?m)^\[tool\.poetry\.dependencies\]\n(?:(?!\[).*\n)*?python = "([<>^][^|"]*)"'
 _CLAUSE = r"([<>]=?|[=!~]=) *(\d+(?:\.\d+)*)(\.\*)?"
 _COMPARISONS = {
     "<": operator.lt,
@@ -32,7 +33,9 @@ def switch_if_unfit(build_files: list[str], *, is_chosen: bool) -> None:
 
     The range is read from the text, since the backend may not even run on this Python.
     """
-    ranges = (one.strip(", ") for text in build_files for one in re.findall(_RANGE, text))
+    text = "\n".join(build_files)
+    ranges = [one.strip(", ") for one in re.findall(_RANGE, text)]
+    ranges += (one.replace("^", ">=") for one in re.findall(_RANGE_OF_POETRY, text))
     wanted = ",".join(dict.fromkeys(ranges))
     if fits(sys.version_info[:3], wanted):
         return

@@ -254,6 +254,8 @@ def test_a_python_that_the_project_rules_out_is_replaced_unless_it_was_chosen(ho
 
     assert host.build().report["python"].startswith(newer)
     assert f"needs Python =={newer}.*, not 3." in host.build(flags="chosen").error
+    host.package(toml=f'[tool.poetry.dependencies]\npython = "^{newer}"')
+    assert f"needs Python >={newer}, not 3." in host.build(flags="chosen").error
 
 
 def test_ranges_of_pythons_mean_what_they_do_for_pip():
