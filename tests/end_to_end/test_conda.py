@@ -114,17 +114,6 @@ def test_a_selector_chooses_the_packages_of_the_nodes_system(user):
     assert seen(user.folder) == [GREETING]
 
 
-def test_a_host_without_an_installer_is_told_how_to_name_one(user, monkeypatch):
-    monkeypatch.setattr(conda, "USUAL_PLACES", ())
-    monkeypatch.setenv("PATH", str(user.folder))
-    with pytest.raises(BuildFailed, match="CONDA_EXE"):
-        conda.find_installer()
-
-    monkeypatch.setenv("CONDA_EXE", "~/.local/bin/micromamba")
-
-    assert conda.find_installer() == f"{user.folder}/.local/bin/micromamba"
-
-
 @pytest.mark.parametrize(
     ("channel", "path", "version"),
     [
@@ -191,6 +180,7 @@ def test_an_unreachable_channel_on_slurm_names_the_key_once(tmp_path, monkeypatc
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("CONDA_EXE", str(installer))
     monkeypatch.setenv("SLURM_JOB_ID", "1")
+    monkeypatch.setenv("CLUSTER_RECONCILER_TOOLS", f"{tmp_path}/tools")
 
     with pytest.raises(BuildFailed, match="index was not reached") as failure:
         conda._create(f"{tmp_path}/made", ["lab"], ["greet"])

@@ -13,6 +13,7 @@ ON_THE_OLDEST = (
     "end_to_end/test_checkpoint_faults.py",
     "end_to_end/test_conda.py",
     "end_to_end/test_inputs.py",
+    "end_to_end/test_installer_check.py",
     "end_to_end/test_live_files.py",
     "end_to_end/test_matrix_files.py",
     "end_to_end/test_night.py",

@@ -96,6 +96,7 @@ def judge_requirements(
             key_path = ("providers", group.provider, "requirements")
         if document.has_fault(key_path) or not (file := requirements_of(document.file, group)):
             continue
+        from cluster_reconciler.actors.shapes.checks import conda_channels
         from cluster_reconciler.actors.shapes.checks import requirements as checks
         from cluster_reconciler.executors import requirements
 
@@ -126,6 +127,7 @@ def judge_requirements(
         folder = folder_of("copy", checked, path)[1] or folder_of("workdir", checked, path)[1]
         notices = [*checks.notices_on_lines(lines, folder and full_path(document.file, folder))]
         notices += checks.notices_on_command(f"{setup}\n{command}")
+        notices += conda_channels.notices_on_channels(file)
         notices += checks.notices_on_lock(file, variables)
         for text in notices:
             document.caution(key_path, printable(text), LoggedNotice)

@@ -75,7 +75,7 @@ def _configured(flags: str) -> str | None:
         (_is_set(_UV_SOURCE, of_group), _is_set(_PIP_SOURCE, of_group)),
         (_is_set(_UV_RULE, of_group), _is_set(_PIP_RULE, of_group)),
         (_is_set(_UV_SOURCE, os.environ), _is_set(_PIP_SOURCE, os.environ)),
-        (_names_a_source(_files_of_uv()), _names_a_source(_files_of_pip())),
+        (_names_a_source(_files_of_uv()), _names_a_source(files_of_pip())),
     )
     for has_uv, has_pip in ranks:
         if has_uv:
@@ -98,12 +98,19 @@ def _names_a_source(paths: list[str]) -> bool:
     return False
 
 
-def _files_of_pip() -> list[str]:
+def has_source_for_uv() -> bool:
+    """Return whether uv has sources of its own, which no variable of pip outranks."""
+    return _configured("") == "uv"
+
+
+def files_of_pip(*of_python: str) -> list[str]:
+    """Return the files of settings that pip may read.  Later ones outrank earlier ones."""
     named = os.environ.get("PIP_CONFIG_FILE", "")
     if named == os.devnull:
         return []
+    of_user, *of_system = _in_xdg_folders("pip/pip.conf")
     of_macos = "~/Library/Application Support/pip/pip.conf"
-    return [named, "/etc/pip.conf", "~/.pip/pip.conf", of_macos, *_in_xdg_folders("pip/pip.conf")]
+    return [*of_system, "/etc/pip.conf", "~/.pip/pip.conf", of_macos, of_user, *of_python, named]
 
 
 def _files_of_uv() -> list[str]:

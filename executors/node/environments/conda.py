@@ -1,4 +1,4 @@
-"""Builds a conda environment with the host's micromamba, mamba or conda."""
+"""Builds a conda environment with the host's micromamba, mamba or conda, or our micromamba."""
 
 from __future__ import annotations
 
@@ -7,24 +7,23 @@ import json
 import os
 import re
 import shutil
+import subprocess
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from cluster_reconciler.executors.node.environments import tools
 from cluster_reconciler.executors.node.environments.advice import NOT_REACHED
 from cluster_reconciler.executors.node.environments.choice import settings_for_pip
 from cluster_reconciler.executors.node.environments.installer import run
 from cluster_reconciler.executors.node.environments.marker import BuildFailed
+from cluster_reconciler.executors.node.environments.once import in_turn
 from cluster_reconciler.executors.node.environments.pip_uv import requested
+from cluster_reconciler.executors.node.environments.progress import LATEST
 from cluster_reconciler.executors.node.environments.sites import has_cuda_driver
 from cluster_reconciler.executors.node.environments.software import CHANNELS_FILE
 
-NO_CONDA = (
-    "the machine has no micromamba, mamba or conda; install one there, "
-    "give its path in env.CONDA_EXE, or choose an image that has one"
-)
-USUAL_PLACES = "~/.local", "~/miniforge3", "~/miniconda3", "~/anaconda3", "/opt/conda"
-"""The installations that the PATH of a login without a terminal often lacks."""
 _SETTINGS = {
     "CONDA_ALWAYS_YES": "true",  # The `env create` of older releases has no `--yes`.
     "MAMBA_ALWAYS_YES": "true",
@@ -83,17 +82,6 @@ def build(folder: str, name: str, flags: str) -> set[str]:
     return names
 
 
-def find_installer() -> str:
-    """Return the path of the host's installer.  Raises BuildFailed."""
-    named = [os.environ.get(variable, "") for variable in ("MAMBA_EXE", "CONDA_EXE")]
-    usual = [os.path.expanduser(f"{place}/bin") for place in USUAL_PLACES]
-    path = os.pathsep.join([*os.get_exec_path(), *usual])
-    for program in (*filter(None, named), "micromamba", "mamba", "conda"):
-        if found := shutil.which(os.path.expanduser(program), path=path):
-            return found
-    raise BuildFailed(NO_CONDA)
-
-
 def _for_this_system(packages: list[str]) -> list[str]:
     """Resolve entries such as "sel(linux): gcc", which mamba knows and conda does not."""
     own = "osx" if sys.platform == "darwin" else "linux"
@@ -128,22 +116,51 @@ def _arguments(installer: str, channels: list[str], packages: list[str]) -> list
 
 def _create(folder: str, channels: list[str], packages: list[str]) -> None:
     """Install conda's packages.  Raises BuildFailed."""
-    installer = find_installer()
+    installer, env = tools.provide_conda(channels)
+    if {*channels} <= {"nodefaults"} and _lacks_channels(installer, env):
+        channels = ["conda-forge", *channels]
     arguments = _arguments(installer, channels, packages)
+    turn = str(tools.home() / "conda")  # Builds that fill conda's cache at once spoil each other.
     try:
-        run(installer, *arguments, "--prefix", folder, error_start=_ERROR)
+        with in_turn(turn, "builds another conda environment"), LATEST.shared(turn), _unlisted(
+            folder
+        ):
+            run(installer, *arguments, "--prefix", folder, error_start=_ERROR, env=env)
     except BuildFailed as error:
         raise BuildFailed(f"{error}{_remedy(str(error), packages)}") from None
-    finally:
-        _unregister(folder)
     if not os.path.isdir(f"{folder}/conda-meta"):
         raise BuildFailed(f"{installer} has made no environment; check its configuration")
 
 
-def _unregister(folder: str) -> None:
-    """Remove the environment from the user's `conda env list`.  Mamba has no setting for that."""
+def _lacks_channels(installer: str, env: dict[str, str]) -> bool:
+    """Return whether the installer says that no channel is configured."""
+    verb = "--show" if os.path.basename(installer) == "conda" else "list"
+    words = installer, "config", verb, "--json"
+    done = subprocess.run(
+        words, env=env, stdin=subprocess.DEVNULL, capture_output=True, check=False
+    )
+    with suppress(ValueError):
+        return done.returncode == 0 and not (json.loads(done.stdout) or {}).get("channels")
+    return False
+
+
+@contextmanager
+def _unlisted(folder: str) -> Iterator[None]:
+    """Keep the environment out of the user's `conda env list`.  Mamba has no setting for that."""
+    listing = os.path.expanduser("~/.conda/environments.txt")
+    try:
+        yield
+    finally:
+        with suppress(OSError):
+            _unregister(folder, listing)
+            if not os.path.getsize(listing) and not tools.find_conda():
+                os.unlink(listing)
+                os.rmdir(os.path.dirname(listing))
+
+
+def _unregister(folder: str, listing: str) -> None:
     own = {os.fsencode(folder), os.fsencode(os.path.realpath(folder))}
-    with suppress(OSError), open(os.path.expanduser("~/.conda/environments.txt"), "r+b") as file:
+    with open(listing, "r+b") as file:
         with suppress(OSError):  # The disk may have no locks.
             fcntl.flock(file, fcntl.LOCK_EX)
         others = [line for line in file if line.rstrip() not in own]

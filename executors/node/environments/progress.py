@@ -24,9 +24,9 @@ class LatestLine:
         return text
 
     @contextmanager
-    def shared(self, link: str, mask: Callable[[str], str]) -> Iterator[None]:
+    def shared(self, link: str, mask: Callable[[str], str] | None = None) -> Iterator[None]:
         """Keep the line in the file during the block.  Other nodes do not know our secrets."""
-        self._mask = mask
+        self._mask = mask or self._mask
         file = Path(f"{link}.line")
         try:
             with on_change(lambda: self._text, lambda text: file.write_text(text, "utf-8")):

@@ -14,17 +14,48 @@ import subprocess
 import sys
 from collections.abc import Callable
 from importlib.util import find_spec
+from itertools import product
 from pathlib import Path
 
-from cluster_reconciler.executors.node.environments import choice, installer
+from cluster_reconciler.executors.node.environments import choice, installer, mirrors
 from cluster_reconciler.executors.node.environments.marker import BuildFailed
 from cluster_reconciler.executors.node.environments.once import in_turn
 from cluster_reconciler.executors.node.environments.sites import TOOLS_VARIABLE, libc
 
 NO_INSTALLER = "{} has no pip and the machine no uv; install uv or python3-venv there"
+INSTALL = "install", "--disable-pip-version-check", "--no-input", "--no-user", "--no-compile"
+USUAL_PLACES = "~/.local", "~/miniforge3", "~/miniconda3", "~/anaconda3", "/opt/conda"
+"""The installations of conda that the PATH of a login without a terminal often lacks."""
+_FURTHER_PLACES = "~", "~/opt", "/opt", "/usr/local"
+_INSTALLATIONS = "mambaforge", "micromamba", "miniforge", "miniconda", "anaconda", "conda"
+_RATTLER = "py-rattler>=0.22,<0.26"
+"""A client for conda's channels.  Later releases need more than Python 3.8."""
+_FETCH_MICROMAMBA = """
+import asyncio, os, sys
+packages, draft = sys.argv[1:]
+sys.path.insert(0, packages)
+async def fetch():
+    import rattler
+    client = rattler.Client.authenticated_client()
+    records = await rattler.solve(
+        [os.environ["CHANNEL"]],
+        ["micromamba<3"],
+        gateway=rattler.Gateway(cache_dir=draft + "/index", client=client),
+        virtual_packages=rattler.VirtualPackage.detect(),
+    )
+    await rattler.install(
+        records, draft + "/prefix", draft + "/cache", show_progress=False, client=client
+    )
+try:
+    asyncio.run(fetch())
+except Exception as error:
+    print("error: conda-forge has not delivered it:", error, flush=True)
+    os._exit(1)
+os._exit(0)  # Rattler's threads must not meet an interpreter that shuts down.
+"""
 _KNOWS_CURRENT_WHEELS = 20, 3
-"""The first pip that accepts a wheel for `manylinux_2_28`.  Ubuntu 20.04 has an older one."""
-_ONLY_FOR_THE_USERS_PACKAGES = {
+"""The first pip that knows today's tags of wheels.  Ubuntu 20.04 has an older one."""
+_SETTINGS = {
     "PIP_REQUIRE_VIRTUALENV": "0",
     "PIP_REQUIRE_HASHES": "0",
     "PIP_ROOT_USER_ACTION": "ignore",
@@ -39,10 +70,57 @@ def find_uv() -> str | None:
 
 
 def provide_uv() -> str:
-    """Return the path of the host's uv, or else of ours.  Raises BuildFailed."""
+    """Return the path of the host's uv, or else of ours.  Raises BuildFailed.
+
+    Nobody has configured ours, so this process then gets pip's settings as variables of uv.
+    """
     if of_host := find_uv():
         return of_host
-    return bring("uv", lambda draft: install_wheel("uv", draft) / "bin/uv")
+    uv = _bring("uv", lambda draft: _install_wheel("uv", draft) / "bin/uv")
+    os.environ.update(mirrors.for_uv(home()))
+    if not os.path.isdir(os.path.expanduser("~/.local/share/uv/python")):
+        os.environ.setdefault("UV_PYTHON_INSTALL_DIR", str(home() / "python"))
+    return uv
+
+
+def find_conda() -> str | None:
+    """Return the path of the host's own micromamba, mamba or conda."""
+    named = [os.environ.get(variable, "") for variable in ("MAMBA_EXE", "CONDA_EXE")]
+    usual = [*os.get_exec_path(), *(f"{place}/bin" for place in USUAL_PLACES)]
+    further = ["~/bin"]
+    for place, name in product(_FURTHER_PLACES, _INSTALLATIONS):
+        further += f"{place}/{name}/bin", f"{place}/{name}3/bin"
+    for folders in usual, further:
+        path = os.pathsep.join(map(os.path.expanduser, folders))
+        for program in (*filter(None, named), "micromamba", "mamba", "conda"):
+            if found := shutil.which(os.path.expanduser(program), path=path):
+                return found
+    return None
+
+
+def provide_conda(channels: list[str]) -> tuple[str, dict[str, str]]:
+    """Return the path of the host's conda, or else of our micromamba, and its variables.
+
+    The file's `channels` may name a mirror.  Raises BuildFailed.
+    """
+    if of_host := find_conda():
+        return of_host, {**os.environ}
+    env = {**os.environ, **mirrors.for_micromamba(home(), path_of("mamba"))}
+
+    def fetch(draft: Path) -> Path:
+        packages = _install_wheel(_RATTLER, draft)
+        words = sys.executable, "-I", "-c", _FETCH_MICROMAMBA, str(packages), str(draft)
+        # As an argument, `ps` would show the channel's token.
+        installer.run(*words, env={**env, "CHANNEL": mirrors.conda_forge(channels)})
+        return draft / "prefix/bin/micromamba"
+
+    return _bring("micromamba", fetch), env
+
+
+def path_of(name: str) -> Path:
+    """Return where our program `name` for this host is, or would be."""
+    system = f"{os.uname().machine}-{libc() or sys.platform}".replace(" ", "")
+    return Path(os.environ[TOOLS_VARIABLE], system, name)
 
 
 def home() -> Path:
@@ -53,16 +131,15 @@ def home() -> Path:
     return folder
 
 
-def bring(name: str, fetch: Callable[[Path], Path]) -> str:
+def _bring(name: str, fetch: Callable[[Path], Path]) -> str:
     """Return the path of our program `name`.  Raises BuildFailed.
 
     If it is missing, `fetch` gets an empty folder, and returns the program's path in it.
     """
-    system = re.sub(r"\s", "", f"{os.uname().machine}-{libc() or sys.platform}")
-    program = home() / system / name
+    program = path_of(name)
     if os.access(program, os.X_OK):
         return str(program)
-    program.parent.mkdir(exist_ok=True)
+    (home() / program.parent.name).mkdir(exist_ok=True)
     prefix = f"{name}.{os.uname().nodename}."
     with in_turn(str(program), f"installs {name}") as is_locked:
         if os.access(program, os.X_OK):
@@ -76,7 +153,8 @@ def bring(name: str, fetch: Callable[[Path], Path]) -> str:
         try:
             _publish(fetch(draft), draft, program)
         except BuildFailed as error:
-            raise BuildFailed(f"{name} is missing and could not be installed: {error}") from None
+            cause = f"{name} is missing and could not be installed: {error}"
+            raise BuildFailed(f"{cause}; one that you put in ~/.local/bin is used too") from None
         finally:
             shutil.rmtree(draft, ignore_errors=True)
     return str(program)
@@ -91,34 +169,43 @@ def _publish(fetched: Path, draft: Path, program: Path) -> None:
     alone.replace(program)
 
 
-def install_wheel(requirement: str, draft: Path) -> Path:
+def _install_wheel(requirement: str, draft: Path) -> Path:
     """Install a package from the host's index below `draft`, and return its folder.
 
     Raises BuildFailed.
     """
     target = draft / "packages"
-    env = {**os.environ, **choice.settings_for_pip(""), **_ONLY_FOR_THE_USERS_PACKAGES}
-    env["TMPDIR"] = str(draft)
+    env = variables_for_pip(draft)
     options = "--only-binary", ":all:", "--target", str(target)
     installer.run(*_install_command(draft, env), *options, requirement, env=env)
     return target
 
 
-def _install_command(draft: Path, env: dict[str, str]) -> list[str]:
+def variables_for_pip(draft: Path) -> dict[str, str]:
+    """Return the variables with which pip gets one of our packages."""
+    return {**os.environ, **choice.settings_for_pip(""), **_SETTINGS, "TMPDIR": str(draft)}
+
+
+def python_with_pip(draft: Path, env: dict[str, str]) -> str:
+    """Return this Python if it has pip, or else that of a new environment in `draft`."""
     if find_spec("pip"):
-        python = sys.executable
-    elif find_spec("ensurepip"):
-        installer.run(sys.executable, "-m", "venv", f"{draft}/venv", env=env)
-        python = f"{draft}/venv/bin/python"
-    elif uv := find_uv():
+        return sys.executable
+    installer.run(sys.executable, "-m", "venv", f"{draft}/venv", env=env)
+    return f"{draft}/venv/bin/python"
+
+
+def _install_command(draft: Path, env: dict[str, str]) -> list[str]:
+    """Return the words that install a wheel, and add the variables that they need to `env`."""
+    if not find_spec("pip") and not find_spec("ensurepip"):
+        if not (uv := find_uv()):
+            raise BuildFailed(NO_INSTALLER.format(sys.executable))
+        env.update(mirrors.for_uv(draft))
         return [uv, "pip", "install", "--python", sys.executable]
-    else:
-        raise BuildFailed(NO_INSTALLER.format(sys.executable))
+    python = python_with_pip(draft, env)
     pip = [python, "-m", "pip"]
-    install = "install", "--disable-pip-version-check", "--no-input", "--no-user", "--no-compile"
     said = subprocess.run([*pip, "--version"], env=env, capture_output=True, check=False).stdout
     version = tuple(map(int, re.findall(rb"\d+", said)[:2]))
     if version < _KNOWS_CURRENT_WHEELS:
-        installer.run(*pip, *install, "--target", f"{draft}/newer", "pip", env=env)
+        installer.run(*pip, *INSTALL, "--target", f"{draft}/newer", "pip", env=env)
         pip = [python, f"{draft}/newer/pip"]
-    return [*pip, *install]
+    return [*pip, *INSTALL]

@@ -154,8 +154,8 @@ class Importer:
     def exec_module(self, module):
         exec(compile(sources.get(module.__name__, ""), module.__name__, "exec"), vars(module))
 sys.meta_path.insert(0, Importer())
-from {package}.main import main
-main(*sys.argv[1:])
+from {package}.{entry} import {function}
+{function}(*sys.argv[1:])
 """
 """A script that holds a package.  Unlike `_LOADER`, it compiles only what is imported."""
 
@@ -250,17 +250,21 @@ def relay_program() -> bytes:
 
 
 @cache
-def environment_program() -> str:
+def environment_program(entry: str = "main", function: str = "main") -> str:
     """Return the script that finds or builds the environment of `requirements`.
 
     Keepers of earlier releases run it too, so it must stay a text, with the same arguments.
+    `doctor` lets it call another `function`, of the module `entry`.
     """
     package = f"{PACKAGE}.environments"
     names = sorted(file.name for file in files(PACKAGE).joinpath("environments").iterdir())
     modules = (name[:-3] for name in names if name.endswith(".py") and name != "__init__.py")
     sources = {f"{package}.{module}": source_of(f"environments.{module}") for module in modules}
     return _SCRIPT.format(
-        package=package, data=b2a_base64(zlib.compress(marshal.dumps(sources, 2)))
+        package=package,
+        entry=entry,
+        function=function,
+        data=b2a_base64(zlib.compress(marshal.dumps(sources, 2))),
     )
 
 

@@ -8,6 +8,7 @@ finds their directories.  Works on Linux only, because it reads /proc.
 import os
 import shutil
 import socket
+import subprocess
 import sys
 import uuid
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -39,6 +40,7 @@ from cluster_reconciler.executors.provider import (
     Notices,
     ProviderError,
 )
+from cluster_reconciler.executors.providers.common.keeper_program import ARGUMENTS
 from cluster_reconciler.executors.providers.common.node_spec import is_job, join_after_of, node_spec
 from cluster_reconciler.executors.providers.common.outputs import Fetches, LostFiles
 from cluster_reconciler.executors.providers.common.usage import GpuQueryTimeout, readings_in
@@ -60,7 +62,7 @@ from cluster_reconciler.executors.providers.process.processes import (
     identify,
     kill_lease,
 )
-from cluster_reconciler.executors.providers.process.sessions import Sessions, local_spec
+from cluster_reconciler.executors.providers.process.sessions import INHERITED, Sessions, local_spec
 from cluster_reconciler.executors.providers.process.spawning import Containment, Launcher
 from cluster_reconciler.executors.providers.process.working_folder import (
     ProcessOptions,
@@ -223,10 +225,11 @@ class ProcessProvider:
         return self._leases.ended.folder
 
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
-        """Check the state directory, process containment and the groups' GPUs, for `doctor`."""
+        """Check the state directory, process containment and the groups' GPUs and installers."""
         state = _check_state_dir(self._leases.state_dir)
         gpus = (finding for group in groups for finding in gpu_findings(group, [self._machine]))
-        return state, _check_containment(self._launcher), *gpus
+        installers = (finding for group in groups for finding in _check_installer(group))
+        return state, _check_containment(self._launcher), *gpus, *installers
 
     def send_notices_to(self, notices: Notices) -> None:
         """Send future warnings, waits and progress messages to `notices`."""
@@ -710,6 +713,23 @@ def _check_containment(launcher: Launcher) -> Finding:
     except OSError as error:
         cause, advice = split_cause(str(error))
         return Finding("containment", "error", cause, advice or 'set containment = "subreaper"')
+
+
+def _check_installer(group: RunNodeGroupSpec) -> list[Finding]:
+    from cluster_reconciler.executors.providers.common.installer_check import InstallerCheck  # noqa: PLC0415  # slow
+
+    if not (check := InstallerCheck([group])):
+        return []
+    inherits_all = ProcessOptions.of(group.shape.options).inherit_env
+    done = subprocess.run(
+        [sys.executable, *ARGUMENTS],
+        input=check.program(str(default_state_dir()), "python3"),
+        env={name: text for name, text in os.environ.items() if inherits_all or name in INHERITED},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    return check.findings(done.stdout, "this machine")
 
 
 def _runs_calls(session: BootstrapSessionSpec) -> bool:

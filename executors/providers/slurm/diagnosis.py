@@ -11,7 +11,8 @@ from msgspec.structs import replace
 
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.common.keeper_program import in_new_python
+from cluster_reconciler.executors.providers.common.installer_check import InstallerCheck
+from cluster_reconciler.executors.providers.common.keeper_program import in_new_python, python_line
 from cluster_reconciler.executors.providers.remote.transport.channel import last_line
 from cluster_reconciler.executors.providers.slurm import partitions, request
 from cluster_reconciler.executors.providers.slurm.clients import Clients, failure_of_sbatch
@@ -75,6 +76,7 @@ def findings(
         yield _state_dir(clients, python, state_dir)
     except ProviderError as error:
         yield _failed("state_dir", error)
+    yield from _installers(clients, InstallerCheck(groups), python, state_dir)
     yield _secrets(clients)
     for group in groups:
         topic = f"group {group.group_id}"
@@ -192,6 +194,20 @@ def _state_dir(clients: Clients, python: str, state_dir: str) -> Finding:
         "set `state_dir` to a folder that you can write; if the compute nodes cannot write this "
         "one either, every node fails",
     )
+
+
+def _installers(
+    clients: Clients, check: InstallerCheck, python: str, state_dir: str
+) -> Iterator[Finding]:
+    """Check the login node's installers.  A lack is no error, since compute nodes may differ."""
+    if not check:
+        return
+    output = ""
+    with suppress(ProviderError):
+        program = check.program(state_dir)
+        output = clients.run("/bin/sh", "-c", python_line(python), script=program).stdout
+    for finding in check.findings(output, clients.host_name):
+        yield finding if finding.level == "ok" else replace(finding, level="warning")
 
 
 def _secrets(clients: Clients) -> Finding:

@@ -32,6 +32,7 @@ from cluster_reconciler.executors.providers.common.abandoned import (
     nodes_by_host,
     what_next,
 )
+from cluster_reconciler.executors.providers.common.installer_check import ANSWER_S, InstallerCheck
 from cluster_reconciler.executors.providers.common.options import SAME_FOLDER
 from cluster_reconciler.executors.providers.common.ownership import NODE, OWNER, Ownership
 from cluster_reconciler.executors.providers.extras import require
@@ -46,6 +47,7 @@ from cluster_reconciler.executors.providers.remote.agent.runner import (
     checked_settings,
 )
 from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
+from cluster_reconciler.executors.providers.remote.transport.channel import Fault
 from cluster_reconciler.executors.providers.run_lock import RunFileLock
 from cluster_reconciler.executors.providers.ssh.host_list import (
     HostEntry,
@@ -171,7 +173,13 @@ class SshProvider(MachinesProvider):
         for group, names in chosen:
             sites = [HostSite(self._links, self._pool.hosts[name].link) for name in names]
             findings += gpu_findings(group, sites)
-        return findings
+        checks = {
+            host.link: InstallerCheck(group for group, names in chosen if name in names)
+            for name, host in self._pool.hosts.copy().items()
+            if host.is_up
+        }
+        state_dir = self._links.settings.state_dir or ""
+        return findings + self._links.run(_about_installers(checks, state_dir))
 
     def describe_node(self, identity: AttemptIdentity) -> dict[str, str]:
         """Return the node's host, address, directory, source code hash and GPUs, where known."""
@@ -452,6 +460,20 @@ async def _about_workdir(link: Link, group: RunNodeGroupSpec, workdir: str) -> F
         said = split_advice(str(error))
         return Finding(f"workdir of {group.group_id}", "warning", said.cause, said.advice)
     return None
+
+
+async def _about_installers(checks: Mapping[Link, InstallerCheck], state_dir: str) -> list[Finding]:
+    async def ask(link: Link, check: InstallerCheck) -> list[Finding]:
+        output = b""
+        with suppress(Fault, OSError):
+            async with asyncio.timeout(ANSWER_S), link.open_another() as channel:
+                channel.write(check.program(state_dir).encode())
+                while more := await channel.stdout.read(65536):
+                    output += more
+        return check.findings(output.decode(errors="replace"), link.name)
+
+    answers = await asyncio.gather(*(ask(link, check) for link, check in checks.items() if check))
+    return [finding for answer in answers for finding in answer]
 
 
 async def _about_host(link: Link) -> Finding:

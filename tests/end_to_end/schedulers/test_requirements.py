@@ -89,6 +89,7 @@ def assert_built_on(host, folder, version="1.0"):
 def test_slurm_jobs_share_one_environment_on_the_shared_disk(alice):
     write_requirements(alice.folder)
     alice.write(SWEEP, "requirements = 'requirements.txt'")
+    assert "/bin/uv" in alice("doctor", code=None)
 
     alice("up -d --no-wait")
     status_with(alice, "so far: building the Python")

@@ -1,0 +1,254 @@
+"""A bare host gets uv and micromamba, through the real pip and from its own mirrors."""
+
+import fcntl
+import os
+import shutil
+import signal
+import ssl
+import subprocess
+import threading
+import zipfile
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+
+from cluster_reconciler.executors import requirements
+from cluster_reconciler.executors.node.environments import mirrors, tools
+from cluster_reconciler.executors.node.keeper.python_environment import prepare_build
+from cluster_reconciler.executors.providers.common.keeper_program import environment_program
+from cluster_reconciler.executors.providers.common.node_spec import _add_environment
+from cluster_reconciler.messages.lifecycle import Lifecycle
+from tests.kits.conda_channel import micromamba, publish, write_environment
+from tests.kits.node_python import node_python
+from tests.kits.waiting import until
+from tests.kits.wheels import UV, wheel
+
+pytestmark = pytest.mark.process
+
+PROJECT = '[project]\nname = "mine"\nversion = "1"\nrequires-python = ">=3.8"\n'
+LOCK = (
+    'version = 1\nrequires-python = ">=3.8"\n'
+    '[[package]]\nname = "mine"\nversion = "1"\nsource = { virtual = "." }\n'
+)
+BROUGHT = "the machine has no uv"
+HELD_UV = f'#!/bin/sh\nwhile [ -e ~/hold ]; do touch ~/held; sleep 0.1; done\nexec {UV} "$@"\n'
+
+
+class BareHost:
+    """A host with only a Python.  Its pip.conf names an index with a private certificate."""
+
+    def __init__(self, folder, url):
+        self.folder = folder
+        self.url = url
+        self.home = folder / "home"
+        self.tools = folder / "state/environments/tools"
+        self.python = node_python()
+        self.env = {"HOME": str(self.home), "PATH": "/usr/bin:/bin"}
+        self.settings = self.home / ".config/pip/pip.conf"
+        self.settings.parent.mkdir(parents=True)
+        self.settings.write_text(f"[global]\nindex-url = {url}/index\ncert = {folder}/ca.pem\n")
+        (folder / "pyproject.toml").write_text(PROJECT)
+        (folder / "uv.lock").write_text(LOCK)
+        wheel(folder / "index/tiny", "tiny")
+        offer_uv(folder / "index/uv")
+
+    def start(self, file="pyproject.toml", node="node", setup=""):
+        path = str(self.folder / file)
+        digest = requirements.read(path).digest
+        (self.folder / node).mkdir(exist_ok=True)
+        spec = {"folder": str(self.folder / node), "env": {}, "secrets": []}
+        _add_environment(
+            spec, Lifecycle(requirements=path, requirements_digest=digest, setup=setup)
+        )
+        spec["environment"].update(
+            state_dir=f"{self.folder}/state", python=self.python, may_borrow=False
+        )
+        return self.run("sh", "-c", prepare_build(spec))
+
+    def run(self, *words):
+        output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+        return subprocess.Popen(words, env=self.env, cwd=self.folder, process_group=0, **output)
+
+    def environment(self):
+        return Path((self.folder / "node/environment").read_text())
+
+    def in_home(self):
+        return {path.name for path in self.home.iterdir()} - {".cache", ".config"}
+
+
+def offer_uv(folder):
+    """Write a small wheel whose program starts the real uv."""
+    folder.mkdir()
+    with zipfile.ZipFile(folder / "uv-1-py3-none-any.whl", "w") as archive:
+        program = zipfile.ZipInfo("uv-1.data/scripts/uv")
+        program.external_attr = 0o100755 << 16
+        archive.writestr(program, HELD_UV)
+        archive.writestr("uv-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: uv\nVersion: 1\n")
+        archive.writestr("uv-1.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\n")
+        archive.writestr("uv-1.dist-info/RECORD", "")
+
+
+def output_of(process, code=0):
+    said, _ = process.communicate()
+    assert process.returncode == code, said
+    return said
+
+
+def certified(folder):
+    """Return a server's context, whose certificate the new authority `ca.pem` has signed."""
+    new = "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256"
+    for options in (
+        "-subj /CN=lab -keyout ca.key -out ca.pem -addext keyUsage=keyCertSign",
+        "-subj /CN=mirror -keyout own.key -out own.pem -CA ca.pem -CAkey ca.key "
+        "-addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE",
+    ):
+        subprocess.run(f"{new} {options}".split(), cwd=folder, capture_output=True, check=True)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(folder / "own.pem", folder / "own.key")
+    return context
+
+
+@pytest.fixture
+def host(tmp_path):
+    handler = partial(SimpleHTTPRequestHandler, directory=tmp_path)
+    with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
+        server.socket = certified(tmp_path).wrap_socket(server.socket, server_side=True)
+        thread = threading.Thread(target=server.serve_forever, args=[0.01])
+        thread.start()
+        yield BareHost(tmp_path, f"https://127.0.0.1:{server.server_port}")
+        server.shutdown()
+        thread.join()
+
+
+@pytest.fixture
+def home(tmp_path, monkeypatch):
+    """This process has an empty home, and no settings of an installer."""
+    for name in [*os.environ]:
+        if name.startswith(("CONDA", "MAMBA", "XDG_CONFIG")):
+            monkeypatch.delenv(name)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("PATH", str(tmp_path))
+    return tmp_path
+
+
+def test_after_a_kill_nodes_with_private_environments_bring_one_uv(host):
+    # given a node that was killed while it brought uv
+    (host.home / "hold").touch()
+    killed = host.start()
+    until((host.home / "held").exists)
+    os.killpg(killed.pid, signal.SIGKILL)
+    killed.communicate()
+    (host.home / "hold").unlink()
+
+    nodes = [host.start(node=name, setup="pip install more") for name in "ab"]
+
+    assert "".join(map(output_of, nodes)).count(BROUGHT) == 1
+    [system] = host.tools.glob(f"{os.uname().machine}-*")
+    assert {path.name for path in system.iterdir()} == {"uv", "uv.lock"}
+    assert host.in_home() == {"held"}
+
+
+@pytest.mark.parametrize(
+    "more",
+    [
+        "",
+        "index-url = {url}/none\nextra-index-url =\n  {url}/index\nfind-links = /missing",
+        "no-index = true\nfind_links = {folder}/index/uv {folder}/index/tiny",
+    ],
+    ids=["index", "extra index", "folders"],
+)
+def test_our_uv_finds_what_pip_finds(host, more):
+    more = more.format(url=host.url, folder=host.folder)
+    host.settings.write_text(
+        f"{host.settings.read_text()}require-virtualenv = 1\n[install]\n{more}"
+    )
+    host.env["CLUSTER_RECONCILER_TOOLS"] = str(host.tools)
+    install = "import os; os.system(provide_uv() + ' pip install --target got tiny')"
+    (host.folder / "use.py").write_text(environment_program("tools", "provide_uv") + install)
+
+    said = output_of(host.run(host.python, "use.py"))
+
+    assert (host.folder / "got/tiny.py").exists(), said
+
+
+@pytest.mark.proof
+def test_a_python_with_only_venv_gets_uv_again_after_a_purge_and_keeps_pip_for_its_files(host):
+    output_of(host.run(host.python, "-m", "venv", "--without-pip", "bare"))
+    host.python = f"{host.folder}/bare/bin/python"
+    output_of(host.start())
+    next(host.tools.glob("*/uv")).unlink()
+    shutil.rmtree(host.environment())
+
+    assert BROUGHT in output_of(host.start())
+
+    host.settings.unlink()
+    (host.folder / "requirements.txt").write_text("--no-index\n--find-links index/tiny\ntiny")
+    output_of(host.start("requirements.txt"))
+    [installer] = host.environment().glob("lib/*/site-packages/tiny-*/INSTALLER")
+    assert installer.read_text() == "pip\n"
+
+
+@pytest.mark.server
+def test_a_host_without_conda_builds_a_file_without_channels_and_then_from_its_mirror(host):
+    # given the real indexes
+    host.settings.write_text("")
+    endings = "_PROXY", "_CA_BUNDLE", "_CERT_FILE", "_INDEX_URL"
+    host.env |= {name: text for name, text in os.environ.items() if name.upper().endswith(endings)}
+    (host.folder / "environment.yml").write_text("dependencies: [tzdata]")
+
+    assert "has no micromamba" in output_of(host.start("environment.yml"))
+    assert (host.environment() / "share/zoneinfo/UTC").exists() and not host.in_home()
+
+    # when variables that only conda knows name a mirror
+    publish(host.folder, "1.0")
+    host.env |= {"CONDA_CHANNEL_ALIAS": host.url, "CONDA_SSL_VERIFY": f"{host.folder}/ca.pem"}
+    (host.folder / "environment.yml").write_text(
+        "channels: [channel, nodefaults]\ndependencies: [greet]"
+    )
+
+    assert "has no micromamba" not in output_of(host.start("environment.yml"))
+    assert (host.environment() / "bin/greet").exists()
+
+
+def test_a_conda_build_waits_for_another_and_says_so(host):
+    write_environment(host.folder)
+    host.env["MAMBA_EXE"] = micromamba()
+    host.tools.mkdir(parents=True)
+    with (host.tools / "conda.lock").open("w") as of_another:
+        fcntl.flock(of_another, fcntl.LOCK_EX)
+
+        node = host.start("environment.yml")
+
+        assert any("builds another conda environment" in line for line in node.stdout)
+        assert not [*host.tools.parent.glob("*/conda-meta")]
+    output_of(node)
+
+
+@pytest.mark.parametrize("path", ["mambaforge/bin/conda", "opt/anaconda3/bin/conda", "bin/mamba"])
+def test_the_hosts_conda_is_found_in_a_usual_place_unless_another_is_named(home, monkeypatch, path):
+    for program in home / path, home / "named":
+        program.parent.mkdir(parents=True, exist_ok=True)
+        program.touch(0o755)
+    assert tools.find_conda() == str(home / path)
+
+    monkeypatch.setenv("CONDA_EXE", "~/named")
+
+    assert tools.find_conda() == str(home / "named")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "channel_alias: 'URL/'  # ours\nssl_verify: true",
+        "channel_alias: other\ncustom_channels:\n  lab: other\n# note\n  conda-forge: URL\n",
+        'custom_channels: {"conda-forge": "URL"}',
+        "channels:\n- defaults\n- URL/conda-forge\n",
+        "mirrored_channels:\n  conda-forge:\n    - URL/conda-forge\n    - other",
+    ],
+)
+def test_the_mirror_of_conda_forge_is_read_from_condarc(home, text):
+    (home / ".condarc").write_text(text.replace("URL", "https://mirror.example/a"))
+
+    assert mirrors.conda_forge(["conda-forge"]) == "https://mirror.example/a/conda-forge"
