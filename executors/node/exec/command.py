@@ -41,6 +41,8 @@ from cluster_reconciler.executors.node.machine import (
     environment_of,
     inherited_variables,
     launcher_of,
+    layer_of,
+    path_prelude,
     read_record,
 )
 
@@ -261,9 +263,13 @@ def _become(order: ExecOrder, streams: list[int], key: str) -> NoReturn:
             signal.signal(number, signal.SIG_DFL)
         os.chdir(order["work"])  # Again, because entering a namespace leaves it.
         shell, *arguments = order["words"]
-        launcher = launcher_of(environment_of(order["folder"]))
-        words = [*map(os.fsencode, launcher), os.path.expanduser(shell), *arguments]
+        environment = environment_of(order["folder"])
         env = {**_environment(order), EXEC_VARIABLE: key}
+        if environment and arguments[-2:-1] == [b"-c"]:
+            prelude = path_prelude([*map(os.fsdecode, order["words"][:-2])], env)
+            arguments[-1] = os.fsencode(prelude) + arguments[-1]
+        launcher = launcher_of(environment)
+        words = [*map(os.fsencode, launcher), os.path.expanduser(shell), *arguments]
         os.execvpe(words[0], words, env)  # noqa: S606
     except (OSError, ValueError) as error:
         # No repr: that of an encoding error shows the secret that could not be encoded.
@@ -280,7 +286,7 @@ def _environment(order: ExecOrder) -> dict[str, str]:
         if "slot" in (record := read_record(order["folder"], RECORD_FILE)):
             login["CLUSTER_RECONCILER_SLOT"] = str(record["slot"])
     env = {**login, **order["env"], LEASE_VARIABLE: order["folder"]}
-    return activated(env, environment_of(order["folder"]), order["env"])
+    return activated(env, environment_of(order["folder"]), order["env"], layer_of(order["folder"]))
 
 
 def _fork(work: Callable[[], object]) -> int:
