@@ -157,6 +157,8 @@ def _left_by_setup(machine: str) -> dict[str, object]:
             modes[path] = info.st_mode
         elif listed[path] == built.get(path) or (path in code and _is_as(code[path], info, work)):
             del listed[path]
+        elif _BYTECODE in path and path not in code:  # A task with edited code writes it anew.
+            del listed[path]
     return {"files": listed, "modes": modes}
 
 

@@ -158,25 +158,10 @@ def test_the_packages_of_a_setup_stay_when_new_code_is_installed(user, code):
     write(user, f"{KEYS}{SERVICE}setup = 'uv pip install tiny==2.0'")
     user("up -d")
 
-    write_lab(code, "second", needs=["tiny==1.0", "other"])
+    write_lab(code, "second", needs=["tiny==1.0", "tiny_helper==1.0"])
     user("restart w")
 
-    assert user("exec w-0 -- sh -c 'lab-train; other'") == "second 2.0\nother 1.0\n"
-    user("down")
-
-
-def test_a_node_without_a_copy_installs_the_package_for_each_start(user, code):
-    write(user, f"workdir = 'code'\ninstall = '.'\n{SERVICE}")
-    user("up -d")
-    count = builds(user.folder, "first")
-    user("down")
-    user("up -d")
-    assert builds(user.folder, "first") == count + 1
-
-    write_lab(code, needs=["tiny==2.0"])
-    user("restart w")
-
-    assert user("exec w-0 -- lab-train") == "first 2.0\n"
+    assert user("exec w-0 -- sh -c 'lab-train; tiny_helper'") == "second 2.0\ntiny_helper 1.0\n"
     user("down")
 
 
@@ -206,7 +191,7 @@ def test_the_status_names_install_during_the_build(user, code):
 @pytest.mark.parametrize("again", ["restart w", *proofs("up")])
 def test_a_reused_machine_installs_once_and_again_after_an_edit(user, code, host, lab, again):
     # given
-    write(user, f"{KEYS}{JOB}{POOL}count = 3\nidle_timeout = '10m'\n{lab}")
+    write(user, f"{KEYS}{JOB}{POOL}count = 3\nsetup = 'lab-train'\nidle_timeout = '10m'\n{lab}")
     said = user("up")
     machines = host.places()
 
@@ -244,6 +229,21 @@ def test_what_the_build_of_new_code_leaves_does_not_count_as_written(user, code,
     (code / "README.md").write_text("This edit does not repeat the setup.")
 
     assert "build" in user("up", JOBS_FAILED)
+    user("down")
+
+
+@pytest.mark.server
+@pytest.mark.proof
+def test_a_reused_machine_runs_no_old_code_after_a_failed_build_and_recovers(user, code, lab):
+    write(user, f"{KEYS}{JOB}{POOL}count = 2\nidle_timeout = '10m'\n{lab}")
+    user("up")
+
+    (code / "backend.py").write_text("raise RuntimeError('this backend is broken')")
+    assert "this backend is broken" in in_one_line(user("up", JOBS_FAILED))
+    write_lab(code, needs=["tiny==2.0"])
+    user("up")
+
+    assert models(user.folder) == ["first 2.0"] * 2
     user("down")
 
 

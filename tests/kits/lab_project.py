@@ -80,7 +80,7 @@ def write_lab(folder, word="first", needs=("tiny==1.0",)):
 def write_wheels(folder):
     wheel(folder, "tiny", "1.0")
     wheel(folder, "tiny", "2.0")
-    wheel(folder, "other")
+    wheel(folder, "tiny_helper")
 
 
 def offline(wheels):

@@ -61,7 +61,9 @@ def add_to_private(folder: str, order: layer.Order, needs: frozenset[Need]) -> N
     with installer.among_files(order.packed, order.name, f"{folder}.files"):
         pins = re.findall(_PINNED, frontend.lines_for_pip(order.name))
         pinned = {software.normalised("".join(pin)) for pin in pins}
-        command = frontend.for_packages(folder, order.name, order.flags)
+        needs_pip = order.lent or order.name.endswith(CONDA_SUFFIXES)
+        choose = frontend.for_packages if needs_pip else frontend.for_layer
+        command = choose(folder, order.name, order.flags)
         Path(_DECLARED).write_text(_lines(needs, pinned), "utf-8")
         command.run("-r", _DECLARED)
 

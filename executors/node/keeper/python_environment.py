@@ -59,8 +59,6 @@ def _digest(spec: Spec, *, with_settings: bool = True) -> str:
 
 def _source_of_layer(spec: Spec) -> str:
     """Return a text that changes whenever the packages of `install` must be installed again."""
-    if "workdir" in spec:  # Its files may change at any time, so a layer serves one command.
-        return f"life {spec['life']['number'] + spec.get('is_setup', False)}"
     folder = spec["folder"]
     code = read_file(os.path.join(folder, "code.name"))  # The record of `delivery.deliver`.
     work = os.path.realpath(os.path.join(folder, "work"))
@@ -150,7 +148,7 @@ def prepare_build(spec: Spec) -> str:
 def recording_layer(spec: Spec) -> Iterator[None]:
     """Record the layer that the block installs, as current unless it raises.  Raises OSError."""
     record = LayerRecord(spec["folder"])
-    work = os.path.join(spec["folder"], "work")  # Never a `workdir`, whose files are the user's.
+    work = os.path.join(spec["folder"], "work")
     record.begin_build(work)
     source = ""
     try:
