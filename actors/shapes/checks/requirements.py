@@ -6,31 +6,28 @@ run may be using it.
 
 import os
 import re
-import tomllib
 from collections.abc import Container, Iterator
-from contextlib import suppress
 from pathlib import Path
-from typing import Any
 from urllib.parse import unquote
 
 from cluster_reconciler.executors import requirements
+from cluster_reconciler.executors.own_packages import entries
+from cluster_reconciler.executors.own_packages.declared import table_in, text_of
 from cluster_reconciler.executors.providers import extras
 from cluster_reconciler.executors.requirements import LOCK, OWN_CODE, PROJECT, UnusableRequirements
 from cluster_reconciler.executors.text import some
 
-_USUAL_FILES = (
-    PROJECT,
-    "environment.yml",
-    "environment.yaml",
-    "requirements.txt",
-    "binder/environment.yml",
-)
-"""In order of preference: a lock pins everything, and conda's file often includes pip's."""
 _EXPORT_POETRY = (
     "run `poetry export --without-hashes -o requirements.txt`, which needs poetry-plugin-export, "
     "and name that file"
 )
-_INSTEAD_OF = {LOCK: f"name the {PROJECT} beside it", "poetry.lock": _EXPORT_POETRY}
+_USE_INSTALL = 'write install = "." in place of requirements'
+_INSTEAD_OF = {
+    LOCK: f"name the {PROJECT} beside it",
+    "poetry.lock": _EXPORT_POETRY,
+    "setup.py": _USE_INSTALL,
+    "setup.cfg": _USE_INSTALL,
+}
 _NO_SOURCES = "UV_NO_SOURCES"
 _GIT_URL = r"\bgit\+\w+://[^/\s]*(?P<path>/[^\s@#?;]+)(@(?P<revision>[^\s#?;]+))?"
 _PINNED = r"[0-9a-fA-F]{7,64}|v?\d+\.\d+\.\d+|\$\{\w+\}"
@@ -63,13 +60,13 @@ def checked_lines(file: str, variables: Container[str] = ()) -> list[str]:
 
 
 def _check_project(path: Path, variables: Container[str]) -> None:
-    project = _text(path)
-    lock = _text(path.with_name(LOCK))
-    of_poetry = _table(project, "tool", "poetry", "dependencies").keys() - {"python"}
-    has_packages = _table(project, "project").get("dependencies") or lock.count("[[package]]") > 1
+    project = text_of(path)
+    lock = text_of(path.with_name(LOCK))
+    of_poetry = table_in(project, "tool", "poetry", "dependencies").keys() - {"python"}
+    has_packages = table_in(project, "project").get("dependencies") or lock.count("[[package]]") > 1
     if of_poetry and not has_packages:
         cause = "its dependencies are in [tool.poetry], which uv does not read"
-        raise UnusableRequirements(cause, _EXPORT_POETRY)
+        raise UnusableRequirements(cause, f"{_USE_INSTALL}, or {_EXPORT_POETRY}")
     if names := _outdated_packages(path, variables):
         cause = f"{LOCK} is outdated: it does not meet {PROJECT} in {some([*names], 3)}"
         remedy = "run `uv lock`"
@@ -86,9 +83,14 @@ def _outdated_packages(project: Path, variables: Container[str]) -> tuple[str, .
             raise UnusableRequirements(cause, extras.reinstall_advice()) from None
         raise
 
-    settings = _table(_text(project.with_name("uv.toml")))
+    settings = table_in(text_of(project.with_name("uv.toml")))
     no_sources = _NO_SOURCES in variables or bool(settings.get("no-sources"))
-    return outdated_packages(_text(project), _text(project.with_name(LOCK)), no_sources=no_sources)
+    texts = text_of(project), text_of(project.with_name(LOCK))
+    for folder in entries.source_folders(str(project)):
+        member = folder.entry, text_of(project.parent / folder.entry / PROJECT)
+        if names := outdated_packages(*texts, no_sources=True, member=member):
+            return tuple(f"{name} (of {folder.entry})" for name in names)
+    return outdated_packages(*texts, no_sources=no_sources)
 
 
 def notices_on_lock(file: str, variables: Container[str]) -> Iterator[str]:
@@ -125,44 +127,20 @@ def notices_on_command(command: str) -> Iterator[str]:
     """Yield a notice if a shell command plainly switches to another Python."""
     if match := re.search(_OTHER_PYTHON, command):
         yield (
-            f"`{match[1]}` puts another Python's packages before those of this file; remove it, "
+            f"`{match[1]}` puts another Python's packages before the environment's; remove it, "
             "and if you need that Python, set env.CLUSTER_RECONCILER_PYTHON to its full path"
         )
-
-
-def files_in(folder: Path) -> dict[str, UnusableRequirements | None]:
-    """Return the files that list a project's packages, the best first, each with its problem."""
-    project = _text(folder / PROJECT)
-    found: dict[str, UnusableRequirements | None] = {}
-    for name in _USUAL_FILES:
-        if not os.path.isfile(folder / name):
-            continue
-        if name == PROJECT and not _lists_packages(project):
-            continue
-        try:
-            checked_lines(str(folder / name))
-            found[name] = None
-        except UnusableRequirements as unusable:
-            found[name] = unusable
-    return dict(sorted(found.items(), key=lambda item: item[1] is not None))
-
-
-def _lists_packages(project: str) -> bool:
-    """Return whether a `pyproject.toml` has dependencies, and not only the settings of tools."""
-    table = _table(project, "project")
-    is_dynamic = "'dependencies'" in str(table.get("dynamic"))
-    return bool(table.get("dependencies") or is_dynamic or _table(project, "tool", "poetry"))
 
 
 def _is_code_in(folder: Path, line: str, url_path: str) -> bool:
     """Return whether the folder has the source of the package that a line takes from Git."""
     repository = url_path.strip("/").removesuffix(".git")
     remote = rf"\[remote [^\[]*[:/]{re.escape(repository)}(\.git)?/?\n"
-    if re.search(remote, _text(folder / ".git/config")):
+    if re.search(remote, text_of(folder / ".git/config")):
         return True
     named = re.search(r"[#&]egg=([\w.-]+)", line) or re.match(r"([\w.-]+)(\[.*\])? *@", line)
     name = _as_module(named[1] if named else os.path.basename(repository))
-    if name == _as_module(str(_table(_text(folder / PROJECT), "project").get("name"))):
+    if name == _as_module(str(table_in(text_of(folder / PROJECT), "project").get("name"))):
         return True
     return any(os.path.exists(top / name / "__init__.py") for top in (folder, folder / "src"))
 
@@ -174,21 +152,3 @@ def _as_module(name: str) -> str:
 def _shown(line: str) -> str:
     """Quote a line without the login and query of its URL, which may be secret."""
     return "`" + re.sub(r"(?<=://)[^\s/]*@|\?[^\s#]*", "", line) + "`"
-
-
-def _text(path: Path) -> str:
-    """Return the text of a file, or "" if it is missing, unreadable or too large."""
-    with suppress(OSError):
-        if path.is_file() and path.stat().st_size <= requirements.BYTES_MAX:
-            return path.read_text("utf-8-sig", "replace")
-    return ""
-
-
-def _table(toml: str, *keys: str) -> dict[str, Any]:
-    """Return a nested table of a TOML text, or an empty one if there is none."""
-    with suppress(ValueError, LookupError, TypeError):
-        table = tomllib.loads(toml)
-        for key in keys:
-            table = table[key]
-        return {**table}
-    return {}

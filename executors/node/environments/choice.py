@@ -25,6 +25,7 @@ _SOURCE_IN_A_FILE = (
     r"|(pip\.)?((extra.)?index(.url)?|find.links|no.index)\s*[=:](?!\s*false))"
 )
 _DEFAULT_IN_A_FILE = r"(?m)^\s*((default|no-index) *= *true|index-url *=)"
+_OF_PROJECT = ["uv.toml", "pyproject.toml"]
 _REFUSED_BY_UV = r"-e\S*|--(editable|config-settings|global-option|all-releases|only-final)"
 _IGNORED_BY_UV = r"--(pre|prefer-binary|require-hashes|trusted-host|use-feature)"
 _PASSED_OR_HARMLESS = (
@@ -44,8 +45,8 @@ def needs_pip(files: dict[str, bytes], flags: str) -> bool:
     """Return whether only pip does what the files and the settings ask for."""
     if has_option(files, _REFUSED_BY_UV):
         return True
-    if configured := _configured(flags):
-        return configured == "pip"
+    if installer := configured(flags):
+        return installer == "pip"
     return has_option(files, _IGNORED_BY_UV)
 
 
@@ -58,7 +59,7 @@ def has_option(files: dict[str, bytes], option: str) -> bool:
 def settings_for_pip(flags: str) -> dict[str, str]:
     """Return the variables that give uv's sources and constraints to pip, where pip must run."""
     of_group = flags.split(",")
-    names = [*os.environ] if _configured(flags) == "uv" else of_group
+    names = [*os.environ] if configured(flags) == "uv" else of_group
     settings = {}
     for of_pip, of_uv in _COUNTERPARTS.items():
         values = [value for name in of_uv if name in names for value in _values_of(name)]
@@ -71,24 +72,23 @@ def settings_for_pip(flags: str) -> dict[str, str]:
 
 def can_uv_follow_pip(flags: str) -> bool:
     """Return whether `as_for_uv` can pass on all the settings of pip that count."""
-    if _configured(flags) == "uv":
+    if configured(flags) == "uv":
         return True
-    return all(re.fullmatch(_PASSED_OR_HARMLESS, name) for name in _settings_of_pip())
+    return all(re.fullmatch(_PASSED_OR_HARMLESS, name) for name in settings_of_pip())
 
 
 def as_for_uv(sources: str, flags: str) -> tuple[str, dict[str, str]]:
     """Return the lines of a requirements file and the variables with which uv looks where the
     configured installer would.  `sources` has the options of the user's own files.
     """
-    of_pip = _settings_of_pip()
+    of_pip = settings_of_pip()
     env = dict(os.environ)
     if "cert" in of_pip:
         env.setdefault("SSL_CERT_FILE", os.path.expanduser(of_pip["cert"]))
-    of_project = ["uv.toml", "pyproject.toml"]
-    if _configured(flags) != "pip" or _names_a_source(of_project, _DEFAULT_IN_A_FILE):
+    if configured(flags) != "pip" or _names_a_source(_OF_PROJECT, _DEFAULT_IN_A_FILE):
         return sources, env
     env = {name: text for name, text in env.items() if not re.fullmatch(_UV_SOURCE, name)}
-    if not _names_a_source(of_project):
+    if not has_own_index():
         env.setdefault("UV_INDEX_STRATEGY", "unsafe-best-match")  # That is how pip chooses.
         if _names_a_source(_files_of_uv()):
             env["UV_CONFIG_FILE"] = os.devnull
@@ -105,7 +105,12 @@ def as_for_uv(sources: str, flags: str) -> tuple[str, dict[str, str]]:
     return sources, env
 
 
-def _settings_of_pip() -> dict[str, str]:
+def has_own_index() -> bool:
+    """Return whether the project in the current folder names a source for uv."""
+    return _names_a_source(_OF_PROJECT)
+
+
+def settings_of_pip() -> dict[str, str]:
     """Return what the files and variables tell `pip install`, by the names of its options."""
     files = RawConfigParser(strict=False)
     try:
@@ -123,7 +128,7 @@ def _values_of(variable: str) -> list[str]:
     return [re.sub(r"^[\w.-]+=", "", value) for value in values if value]
 
 
-def _configured(flags: str) -> str | None:
+def configured(flags: str) -> str | None:
     """Return the installer that has settings.  The group's outrank the host's; uv wins a tie."""
     of_group = flags.split(",")
     ranks = (

@@ -122,9 +122,9 @@ def _create(folder: str, channels: list[str], packages: list[str]) -> None:
     arguments = _arguments(installer, channels, packages)
     turn = str(tools.home() / "conda")  # Builds that fill conda's cache at once spoil each other.
     try:
-        with in_turn(turn, "builds another conda environment"), LATEST.shared(turn), _unlisted(
-            folder
-        ):
+        with in_turn(turn, "builds another conda environment"), LATEST.shared(
+            turn, LATEST.mask
+        ), _unlisted(folder):
             run(installer, *arguments, "--prefix", folder, error_start=_ERROR, env=env)
     except BuildFailed as error:
         raise BuildFailed(f"{error}{_remedy(str(error), packages)}") from None

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import configparser
 import os
 import re
-import sys
 from contextlib import suppress
 from hashlib import sha256
 from importlib.util import find_spec
@@ -30,16 +28,14 @@ _YES = "1", "true", "yes", "on"
 
 
 def for_uv(folder: Path) -> dict[str, str]:
-    """Return the variables that lead uv to pip's index.  They name files in `folder`."""
-    pip = _settings_of_pip()
+    """Return the variables that give uv pip's proxy and certificates, which `folder` gets."""
+    pip = choice.settings_of_pip()
     variables = {
         "UV_INSECURE_HOST": " ".join(pip.get("trusted-host", "").split()),
         "SSL_CLIENT_CERT": os.path.expanduser(pip.get("client-cert", "")),
         "HTTP_PROXY": pip.get("proxy", ""),
         "HTTPS_PROXY": pip.get("proxy", ""),
     }
-    if not choice.has_source_for_uv():
-        variables.update(_sources_for_uv(pip, folder))
     return {**_not_yet_set(variables), **_certificates(folder, pip.get("cert", ""))}
 
 
@@ -49,7 +45,7 @@ def for_micromamba(folder: Path, root: Path) -> dict[str, str]:
     Micromamba reads conda's files, but few of its variables.  Rattler reads neither.
     `folder` gets the certificates, and `root` the cache of packages.
     """
-    pip = _settings_of_pip()
+    pip = choice.settings_of_pip()
     verify = "".join(_conda_setting("ssl_verify"))
     certificates = _certificates(folder, pip.get("cert", ""), verify)
     if not verify or verify.lower() in (*_YES, "truststore"):
@@ -84,27 +80,14 @@ def _not_yet_set(variables: dict[str, str]) -> dict[str, str]:
     return {name: text for name, text in variables.items() if text and name.upper() not in present}
 
 
-def _settings_of_pip() -> dict[str, str]:
-    """Return the options that `pip install` has here.  Asking pip would cost each task a second."""
-    parser = configparser.RawConfigParser(strict=False)
-    parser.optionxform = _option  # type: ignore[assignment, method-assign]
-    for path in choice.files_of_pip(f"{sys.prefix}/pip.conf"):
-        with suppress(configparser.Error, UnicodeError):
-            parser.read(os.path.expanduser(path))
-    settings: dict[str, str] = {}
-    for section in filter(parser.has_section, ("global", "install")):
-        settings.update(parser.items(section))
-    for name, value in os.environ.items():
-        if name.startswith("PIP_") and value:
-            settings[_option(name[len("PIP_") :])] = value
-    return settings
+def sources_for_uv(folder: Path, flags: str) -> dict[str, str]:
+    """Return the variables that lead uv to pip's sources, unless it has some of its own."""
+    if choice.configured(flags) != "pip" or choice.has_own_index():
+        return {}
+    return _not_yet_set(_as_variables(choice.settings_of_pip(), folder))
 
 
-def _option(name: str) -> str:
-    return name.lower().replace("_", "-")
-
-
-def _sources_for_uv(pip: dict[str, str], folder: Path) -> dict[str, str]:
+def _as_variables(pip: dict[str, str], folder: Path) -> dict[str, str]:
     links = map(os.path.expanduser, pip.get("find-links", "").split())
     # A missing folder is a warning for pip, and an error for uv.
     usable = (link for link in links if "://" in link or os.path.exists(link))

@@ -72,7 +72,7 @@ def find_uv() -> str | None:
 def provide_uv() -> str:
     """Return the path of the host's uv, or else of ours.  Raises BuildFailed.
 
-    Nobody has configured ours, so this process then gets pip's settings as variables of uv.
+    Nobody has configured ours, so this process then gets pip's proxy and certificates for it.
     """
     if of_host := find_uv():
         return of_host
@@ -154,7 +154,7 @@ def _bring(name: str, fetch: Callable[[Path], Path]) -> str:
             _publish(fetch(draft), draft, program)
         except BuildFailed as error:
             cause = f"{name} is missing and could not be installed: {error}"
-            raise BuildFailed(f"{cause}; one that you put in ~/.local/bin is used too") from None
+            raise BuildFailed(f"{cause}; you can also put {name} in ~/.local/bin") from None
         finally:
             shutil.rmtree(draft, ignore_errors=True)
     return str(program)
@@ -199,7 +199,7 @@ def _install_command(draft: Path, env: dict[str, str]) -> list[str]:
     if not find_spec("pip") and not find_spec("ensurepip"):
         if not (uv := find_uv()):
             raise BuildFailed(NO_INSTALLER.format(sys.executable))
-        env.update(mirrors.for_uv(draft))
+        env.update(mirrors.for_uv(draft), **mirrors.sources_for_uv(draft, ""))
         return [uv, "pip", "install", "--python", sys.executable]
     python = python_with_pip(draft, env)
     pip = [python, "-m", "pip"]

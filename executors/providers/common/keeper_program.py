@@ -35,6 +35,7 @@ MODULES = (
     "environments.marker",
     "keeper.damage",
     "keeper.command",
+    "keeper.layer_record",
     "keeper.python_environment",
     "environments.software",
     "keeper.used_software",
@@ -87,7 +88,10 @@ _AGENTS = (
 )
 _UP_TO_LOGS = MODULES[: MODULES.index("keeper.logs") + 1]
 _TREES = "trees.listing", "trees.stream", "trees.delivery", "sync"
-_COPYING = (*_UP_TO_LOGS, "keeper.life", *_TREES, "globs", "files"), ("trees.tar", "copies")
+_COPYING = (
+    (*_UP_TO_LOGS, "keeper.life", "keeper.layer_record", *_TREES, "globs", "files"),
+    ("trees.tar", "copies"),
+)
 _EXEC_NEEDS = {
     "run": (("loop", "machine", "containment", "exec.records"), ("exec.command",)),
     "read": _COPYING,

@@ -4,11 +4,13 @@ import fcntl
 import os
 import shutil
 import signal
+import socket
 import ssl
 import subprocess
 import threading
 import zipfile
 from functools import partial
+from hashlib import sha256
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
@@ -17,7 +19,6 @@ import pytest
 from cluster_reconciler.executors import requirements
 from cluster_reconciler.executors.node.environments import mirrors, tools
 from cluster_reconciler.executors.node.keeper.python_environment import prepare_build
-from cluster_reconciler.executors.providers.common.keeper_program import environment_program
 from cluster_reconciler.executors.providers.common.node_spec import _add_environment
 from cluster_reconciler.messages.lifecycle import Lifecycle
 from tests.kits.conda_channel import micromamba, publish, write_environment
@@ -90,6 +91,21 @@ def offer_uv(folder):
         archive.writestr("uv-1.dist-info/RECORD", "")
 
 
+def lock_tiny(host, closed):
+    """Lock the mirror's `tiny`, as if it were from an index at the socket `closed`."""
+    closed.bind(("127.0.0.1", 0))
+    url = f"http://127.0.0.1:{closed.getsockname()[1]}"
+    [file] = host.folder.glob("index/tiny/*.whl")
+    digest = sha256(file.read_bytes()).hexdigest()
+    (host.folder / "pyproject.toml").write_text(f'{PROJECT}dependencies = ["tiny"]')
+    (host.folder / "uv.lock").write_text(
+        f'{LOCK}dependencies = [{{ name = "tiny" }}]\n'
+        f'[[package]]\nname = "tiny"\nversion = "1.0"\nsource = {{ registry = "{url}" }}\n'
+        f'wheels = [{{ url = "{url}/{file.name}", hash = "sha256:{digest}" }}]\n'
+    )
+    host.env["UV_HTTP_RETRIES"] = "0"
+
+
 def output_of(process, code=0):
     said, _ = process.communicate()
     assert process.returncode == code, said
@@ -101,8 +117,10 @@ def certified(folder):
     new = "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256"
     for options in (
         "-subj /CN=lab -keyout ca.key -out ca.pem -addext keyUsage=keyCertSign",
-        "-subj /CN=mirror -keyout own.key -out own.pem -CA ca.pem -CAkey ca.key "
-        "-addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE",
+        (
+            "-subj /CN=mirror -keyout own.key -out own.pem -CA ca.pem -CAkey ca.key "
+            "-addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"
+        ),
     ):
         subprocess.run(f"{new} {options}".split(), cwd=folder, capture_output=True, check=True)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -159,18 +177,25 @@ def test_after_a_kill_nodes_with_private_environments_bring_one_uv(host):
     ],
     ids=["index", "extra index", "folders"],
 )
-def test_our_uv_finds_what_pip_finds(host, more):
+def test_a_lock_whose_urls_are_out_of_reach_is_installed_from_where_pip_looks(host, more):
     more = more.format(url=host.url, folder=host.folder)
     host.settings.write_text(
         f"{host.settings.read_text()}require-virtualenv = 1\n[install]\n{more}"
     )
-    host.env["CLUSTER_RECONCILER_TOOLS"] = str(host.tools)
-    install = "import os; os.system(provide_uv() + ' pip install --target got tiny')"
-    (host.folder / "use.py").write_text(environment_program("tools", "provide_uv") + install)
+    with socket.socket() as closed:
+        lock_tiny(host, closed)
 
-    said = output_of(host.run(host.python, "use.py"))
+        output_of(host.start())
 
-    assert (host.folder / "got/tiny.py").exists(), said
+    assert (host.environment() / "bin/tiny").exists()
+
+
+def test_a_mirror_cannot_replace_a_locked_file(host):
+    with socket.socket() as closed:
+        lock_tiny(host, closed)
+        wheel(host.folder / "index/tiny", "tiny", code="OTHER = 1")
+
+        assert "Hash mismatch" in output_of(host.start(), code=1)
 
 
 @pytest.mark.proof
