@@ -34,9 +34,9 @@ _VERIFIED = frozenset({BootstrapStage.SWACTOR_STARTING, BootstrapStage.WAITING_F
 def start_allowance(node: ManagedNode) -> timedelta:
     """Return the extra time to add to a node's startup timeout.
 
-    It covers the slow steps that may still lie ahead: a scheduler's queue, the setup script, or the
-    readiness checks.  Some providers report no progress, so a step counts until it is known to be
-    over.
+    It covers the slow steps that may still lie ahead: a scheduler's queue, the setup script,
+    `install`, or the readiness checks.  Some providers report no progress, so a step counts until
+    it is known to be over.
     """
     record = node.record
     boot = record.desired.boot
@@ -44,11 +44,13 @@ def start_allowance(node: ManagedNode) -> timedelta:
         return IN_QUEUE
     if node.life is not None and node.life.is_setup:
         return lifecycle_of(node).time_to_set_up
-    if (boot.ready is None and boot.verify_time is None) or record.swactor is not None:
+    if record.swactor is not None:
         return NO_TIME
+    has_checks = boot.ready is not None or boot.verify_time is not None
     if record.bootstrap is not None and record.bootstrap.furthest_stage in _VERIFIED:
-        return time_to_get_ready(boot)
-    return time_to_verify(boot) + time_to_get_ready(boot)
+        return time_to_get_ready(boot) if has_checks else NO_TIME
+    checks = time_to_verify(boot) + time_to_get_ready(boot) if has_checks else NO_TIME
+    return checks + (boot.lifecycle.time_to_install if boot.lifecycle else NO_TIME)
 
 
 def stop_allowance(node: ManagedNode) -> timedelta:

@@ -150,6 +150,11 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         return self.setup_time or SETUP_TIME
 
     @property
+    def time_to_install(self) -> timedelta:
+        """Return how long a command may have to wait while its edited code is installed."""
+        return self.time_to_set_up if self.install else timedelta(0)
+
+    @property
     def shares_checkpoints(self) -> bool:
         """Return whether each node of the group receives the checkpoints of all its nodes when the
         group restarts.

@@ -165,6 +165,20 @@ def test_the_packages_of_a_setup_stay_when_new_code_is_installed(user, code):
     user("down")
 
 
+@pytest.mark.proof
+def test_the_build_of_new_code_may_outlast_join_timeout(user, code):
+    write(user, f"{KEYS}command = 'exec sleep 300'")
+    file = user.folder / "cluster.toml"
+    file.write_text(file.read_text().replace("retry = {", 'retry = { join_timeout = "4s",'))
+    user("up -d")
+
+    with (code / "backend.py").open("a") as backend:
+        backend.write("import time; time.sleep(5)\n")
+
+    assert "join_timeout" not in user("restart w")
+    user("down")
+
+
 def test_a_failed_build_gives_one_error_with_its_cause(user, code):
     write_lab(code, "broken")
     write(user, f"{KEYS}command = 'lab-train'\nrestart = 'on-failure'\nretries = 1\ncount = 2")

@@ -149,8 +149,8 @@ def is_job(boot: BootSpec | None) -> bool:
 
 
 def time_to_finish(boot: BootSpec | None) -> float:
-    """Return the most seconds that a job may take, including the `verify` checks that run before
-    its command.
+    """Return the most seconds that a job may take, including `install` and the `verify` checks,
+    which run before its command.
 
     The result is infinite for a job without a time limit, and 0 if `boot` does not describe a job.
     """
@@ -158,7 +158,7 @@ def time_to_finish(boot: BootSpec | None) -> float:
         return 0.0
     checks = (boot.verify_time or VERIFY_TIMEOUT) * len(boot.verify_commands)
     limit = boot.lifecycle.time_limit
-    return (checks + limit).total_seconds() if limit else math.inf
+    return (boot.lifecycle.time_to_install + checks + limit).total_seconds() if limit else math.inf
 
 
 def shell_of(boot: BootSpec) -> list[str]:
