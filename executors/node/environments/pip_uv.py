@@ -12,11 +12,16 @@ from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 
-from cluster_reconciler.executors.node.environments import advice, choice, installer
+from cluster_reconciler.executors.node.environments import advice, choice, installer, mirrors
 from cluster_reconciler.executors.node.environments.lending import install_and_lend
 from cluster_reconciler.executors.node.environments.marker import BuildFailed
 from cluster_reconciler.executors.node.environments.software import normalised
-from cluster_reconciler.executors.node.environments.tools import NO_INSTALLER, find_uv, provide_uv
+from cluster_reconciler.executors.node.environments.tools import (
+    NO_INSTALLER,
+    find_uv,
+    home,
+    provide_uv,
+)
 
 NO_PIP = "the environment of `requirements` has no pip; add pip or the package to that file"
 
@@ -49,13 +54,34 @@ def _install_project(
     else:
         lent = {}
         _run(uv, "venv", folder)  # It finds or downloads the Python that the project asks for.
-    sync = uv, "sync", "--python", f"{folder}/bin/python", "--no-install-project"
 
     def install(usable: dict[str, str]) -> None:
         for options in syncs:
-            _run(*sync, *_sync_options(usable), *options)
+            _sync(uv, f"{folder}/bin/python", [*_sync_options(usable), *options], flags)
 
     install_and_lend(folder, lent, install)
+
+
+def _sync(uv: str, python: str, options: list[str], flags: str) -> None:
+    """Install from the lock's URLs, or if they are out of reach, the same files from a mirror."""
+    options = ["--python", python, "--no-install-project", *options]
+    mirrored = {**os.environ, **mirrors.sources_for_uv(home(), flags)}
+    try:
+        _run(uv, "sync", *options, env=None if uv == find_uv() else mirrored)
+    except BuildFailed as error:
+        has_mirror = mirrored != os.environ or choice.configured(flags) == "uv"
+        if not has_mirror or advice.NOT_REACHED not in str(error):
+            raise
+        installer.say("the URLs of the lock were not reached, so the host's index is tried")
+        chosen = (
+            one.replace("--no-install-", "--no-emit-") for one in options if one != "--inexact"
+        )
+        exactly = "--no-deps", "--require-hashes", "-r", "locked.txt"
+        try:
+            _run(uv, "export", "--quiet", *chosen, "--output-file", "locked.txt")
+            _run(uv, "pip", "install", "--python", python, *exactly, env=mirrored)
+        except BuildFailed:
+            raise error from None  # It has the advice, and the log has both.
 
 
 def _install_file(folder: str, name: str, uv: str | None, lent: dict[str, str], flags: str) -> None:
@@ -76,8 +102,8 @@ def _install_file(folder: str, name: str, uv: str | None, lent: dict[str, str], 
     install_and_lend(folder, lent, lambda _: _run(*install, "-r", f"./{name}"))
 
 
-def _run(*words: str) -> None:
-    installer.run(*words, advise=advice.on_python_or_network)
+def _run(*words: str, env: dict[str, str] | None = None) -> None:
+    installer.run(*words, advise=advice.on_python_or_network, env=env)
 
 
 def requested(files: dict[str, bytes], name: str) -> set[str]:

@@ -35,6 +35,7 @@ MODULES = (
     "environments.marker",
     "keeper.damage",
     "keeper.command",
+    "keeper.layer_record",
     "keeper.python_environment",
     "environments.software",
     "keeper.used_software",
@@ -87,7 +88,10 @@ _AGENTS = (
 )
 _UP_TO_LOGS = MODULES[: MODULES.index("keeper.logs") + 1]
 _TREES = "trees.listing", "trees.stream", "trees.delivery", "sync"
-_COPYING = (*_UP_TO_LOGS, "keeper.life", *_TREES, "globs", "files"), ("trees.tar", "copies")
+_COPYING = (
+    (*_UP_TO_LOGS, "keeper.life", "keeper.layer_record", *_TREES, "globs", "files"),
+    ("trees.tar", "copies"),
+)
 _EXEC_NEEDS = {
     "run": (("loop", "machine", "containment", "exec.records"), ("exec.command",)),
     "read": _COPYING,
@@ -155,8 +159,8 @@ class Importer:
     def exec_module(self, module):
         exec(compile(sources.get(module.__name__, ""), module.__name__, "exec"), vars(module))
 sys.meta_path.insert(0, Importer())
-from {package}.main import main
-main(*sys.argv[1:])
+from {package}.{entry} import {function}
+{function}(*sys.argv[1:])
 """
 """A script that holds a package.  Unlike `_LOADER`, it compiles only what is imported."""
 
@@ -251,17 +255,21 @@ def relay_program() -> bytes:
 
 
 @cache
-def environment_program() -> str:
+def environment_program(entry: str = "main", function: str = "main") -> str:
     """Return the script that finds or builds the environment of `requirements`.
 
     Keepers of earlier releases run it too, so it must stay a text, with the same arguments.
+    `doctor` lets it call another `function`, of the module `entry`.
     """
     package = f"{PACKAGE}.environments"
     names = sorted(file.name for file in files(PACKAGE).joinpath("environments").iterdir())
     modules = (name[:-3] for name in names if name.endswith(".py") and name != "__init__.py")
     sources = {f"{package}.{module}": source_of(f"environments.{module}") for module in modules}
     return _SCRIPT.format(
-        package=package, data=b2a_base64(zlib.compress(marshal.dumps(sources, 2)))
+        package=package,
+        entry=entry,
+        function=function,
+        data=b2a_base64(zlib.compress(marshal.dumps(sources, 2))),
     )
 
 

@@ -13,7 +13,8 @@ from hashlib import sha256
 
 from cluster_reconciler.executors import requirements
 from cluster_reconciler.executors.durations import parse_text
-from cluster_reconciler.executors.node.protocol import Life, Ready, Spec
+from cluster_reconciler.executors.node.machine import INHERITED_VARIABLE, PACKAGE_PATHS
+from cluster_reconciler.executors.node.protocol import Life, OwnPackage, Ready, Spec
 from cluster_reconciler.executors.provider import BootstrapContext, ProviderError
 from cluster_reconciler.executors.providers.common.keeper_program import environment_program
 from cluster_reconciler.executors.providers.digest import life_digest, recipe_digest
@@ -95,6 +96,8 @@ def node_spec(
         spec["shell"] = shell
     if boot.lifecycle and boot.lifecycle.environment_digest:
         _add_environment(spec, boot.lifecycle)
+        if boot.lifecycle.install:
+            spec["environment"]["install"] = _own_packages(boot.lifecycle, life or LifeSpec(0))
     if life and life.is_setup:
         spec["is_setup"] = True
     else:
@@ -146,8 +149,8 @@ def is_job(boot: BootSpec | None) -> bool:
 
 
 def time_to_finish(boot: BootSpec | None) -> float:
-    """Return the most seconds that a job may take, including the `verify` checks that run before
-    its command.
+    """Return the most seconds that a job may take, including `install` and the `verify` checks,
+    which run before its command.
 
     The result is infinite for a job without a time limit, and 0 if `boot` does not describe a job.
     """
@@ -155,7 +158,7 @@ def time_to_finish(boot: BootSpec | None) -> float:
         return 0.0
     checks = (boot.verify_time or VERIFY_TIMEOUT) * len(boot.verify_commands)
     limit = boot.lifecycle.time_limit
-    return (checks + limit).total_seconds() if limit else math.inf
+    return (boot.lifecycle.time_to_install + checks + limit).total_seconds() if limit else math.inf
 
 
 def shell_of(boot: BootSpec) -> list[str]:
@@ -170,6 +173,8 @@ def shell_of(boot: BootSpec) -> list[str]:
 
 def _add_environment(spec: Spec, lifecycle: Lifecycle) -> None:
     packed = requirements.with_digest(lifecycle.requirements_digest, lifecycle.requirements)
+    of_login = (name for name in PACKAGE_PATHS if name not in spec["env"])
+    spec["env"][INHERITED_VARIABLE] = " ".join(of_login)
     spec["environment"] = {
         "digest": lifecycle.environment_digest,
         "name": packed.name if packed else os.path.basename(lifecycle.requirements),
@@ -183,19 +188,26 @@ def _add_environment(spec: Spec, lifecycle: Lifecycle) -> None:
         "may_borrow": True,
         "seconds": lifecycle.time_to_set_up.total_seconds(),
     }
-    if lifecycle.install:
-        has_lock = spec["environment"]["name"] == requirements.PROJECT
-        spec["environment"]["install"] = [
-            {
-                "folder": folder,
-                "extras": extras,
-                "version": "",
-                "is_locked_project": has_lock and folder == ".",
-            }
-            for folder, extras in map(folder_and_extras, lifecycle.install)
-        ]
     if packed:
         spec["secrets"] = sorted({*spec["secrets"], *parts_to_hide(packed.passwords)})
+
+
+def _own_packages(lifecycle: Lifecycle, life: LifeSpec) -> list[OwnPackage]:
+    from cluster_reconciler.executors.own_packages import entries, versions  # noqa: PLC0415  # slow
+
+    packages = []
+    for entry in lifecycle.install:
+        folder, extras = folder_and_extras(entry)
+        package: OwnPackage = {
+            "folder": folder,
+            "extras": extras,
+            "version": versions.version_for(life.code, life.copy, folder),
+            "is_locked_project": entries.is_locked_project(
+                entry, lifecycle.requirements, life.copy
+            ),
+        }
+        packages.append(package)
+    return packages
 
 
 def _is_installer_setting(variable: str) -> bool:
