@@ -16,7 +16,7 @@ pytestmark = pytest.mark.process
 def loaded(folder, keys, conda="dependencies: [jq]"):
     (folder / "environment.yml").write_text(conda)
     (folder / "requirements.txt").write_text("tiny")
-    (folder / "setup.py").touch()
+    (folder / "setup.py").write_text("from setuptools import setup; setup()")
     bare = f"env.HOME = '{folder}/home'\nenv.PATH = '/usr/bin:/bin'"
     (folder / "cluster.toml").write_text(f"[groups.w]\ncommand = 'true'\n{bare}\n{keys}")
     return load_shape(str(folder / "cluster.toml"))

@@ -155,7 +155,7 @@ def _conda_entry(key: str, name: str) -> str:
 
 def _files_of_conda() -> list[Path]:
     """Return conda's files of settings.  Later ones outrank earlier ones."""
-    files = []
+    files: list[Path] = []
     for folder in map(_expanded, _CONDA_FOLDERS):
         files += folder / ".condarc", folder / "condarc"
         with suppress(OSError):
