@@ -96,6 +96,8 @@ def as_for_uv(sources: str, flags: str) -> tuple[str, dict[str, str]]:
             env["UV_CONFIG_FILE"] = os.devnull
     if "constraint" in of_pip:
         env.setdefault("UV_BUILD_CONSTRAINT", " ".join(of_pip["constraint"].split()))
+    if of_pip.get("no-index", "").lower() in {"1", "true", "yes", "on"}:
+        sources += "--no-index\n"  # The environment of a lock has no pip that could take over.
     options = ["find-links"]
     if not re.search(r"(?m)^ *(-i|--index-url|--no-index)", sources):  # It replaces all others.
         options += "index-url", "extra-index-url"

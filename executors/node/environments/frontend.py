@@ -89,8 +89,6 @@ def _pip(environment: str, sources: str, flags: str) -> Frontend | None:
 
 def _uv(environment: str, sources: str, flags: str, uv: str) -> Frontend:
     sources, env = choice.as_for_uv(sources, flags)
-    if uv != tools.find_uv():  # Nobody has told ours of the certificates that pip trusts.
-        env.setdefault("UV_SYSTEM_CERTS", "1")
     words = [uv, "pip", "install", "--python", f"{environment}/bin/python"]
     return _activated(environment, sources, Frontend(words, env, is_uv=True))
 

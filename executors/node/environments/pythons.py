@@ -75,7 +75,7 @@ def _provide(wanted: str) -> str:
         return found
     # The oldest that fits is the likeliest to have wheels of the project's pins.
     minors = (f"3.{minor}" for minor in range(8, 30) if fits((3, minor, 99), wanted))
-    env = {"UV_SYSTEM_CERTS": "1", **os.environ, "UV_PYTHON_INSTALL_BIN": "0"}
+    env = {**os.environ, "UV_PYTHON_INSTALL_BIN": "0"}
     installer.run(uv, "python", "install", next(minors, request), env=env)
     if found := _find(uv, request):
         return found
