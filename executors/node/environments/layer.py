@@ -106,7 +106,7 @@ def install(order: Order, environment: str, *, may_use_it: bool = True) -> list[
                 packages.append(read_package(entry, _new_metadata(site, before)))
             except BuildFailed as error:
                 # Without the task's own folders, equal failures read the same.
-                cause = re.sub(rf"(file://)?{re.escape(order.copy)}", ".", str(error))
+                cause = str(error).replace(Path(order.copy).as_uri(), ".").replace(order.copy, ".")
                 raise BuildFailed(f"{entry.folder!r} cannot be installed: {cause}") from None
     return packages
 
