@@ -31,7 +31,7 @@ _IGNORED_BY_UV = r"--(pre|prefer-binary|require-hashes|trusted-host|use-feature)
 _PASSED_OR_HARMLESS = (
     r"(extra-)?index-url|find-links|cert|constraint|config-file|(default-)?timeout|retries|user"
     r"|(no-)?cache-dir|disable-pip-version-check|root-user-action|break-system-packages|no-input"
-    r"|progress-bar|quiet|verbose|no-color|no-warn-.*|require-v(irtual)?env"
+    r"|progress-bar|quiet|verbose|no-color|no-warn-.*|require-v(irtual)?env|trusted-host"
 )
 _COUNTERPARTS = {
     "PIP_INDEX_URL": ("UV_DEFAULT_INDEX", "UV_INDEX_URL"),
@@ -85,6 +85,8 @@ def as_for_uv(sources: str, flags: str) -> tuple[str, dict[str, str]]:
     env = dict(os.environ)
     if "cert" in of_pip:
         env.setdefault("SSL_CERT_FILE", os.path.expanduser(of_pip["cert"]))
+    if "trusted-host" in of_pip and configured(flags) != "uv":
+        env.setdefault("UV_INSECURE_HOST", " ".join(of_pip["trusted-host"].split()))
     if configured(flags) != "pip" or _names_a_source(_OF_PROJECT, _DEFAULT_IN_A_FILE):
         return sources, env
     env = {name: text for name, text in env.items() if not re.fullmatch(_UV_SOURCE, name)}
