@@ -155,7 +155,11 @@ def _left_by_setup(machine: str) -> dict[str, object]:
         listed[path] = signature(info)
         if stat.S_ISDIR(info.st_mode):
             modes[path] = info.st_mode
-        elif listed[path] == built.get(path) or (path in code and _is_as(code[path], info, work)):
+        elif (
+            listed[path] == built.get(path)
+            or (path in code and _is_as(code[path], info, work))
+            or (_BYTECODE in path and path not in code)
+        ):
             del listed[path]
     return {"files": listed, "modes": modes}
 

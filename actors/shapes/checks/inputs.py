@@ -145,6 +145,7 @@ def _judge_file(
     document: Document, checked: Checked, path: Path, key_path: Path
 ) -> tuple[str, str] | None:
     """Add the notices on the group's `requirements`, or return a refusal's cause and remedy."""
+    from cluster_reconciler.actors.shapes.checks import conda_channels
     from cluster_reconciler.actors.shapes.checks import requirements as checks
     from cluster_reconciler.executors import requirements
 
@@ -157,6 +158,7 @@ def _judge_file(
         return printable(unusable.cause), unusable.remedy
     folder = folder_of("copy", checked, path)[1] or folder_of("workdir", checked, path)[1]
     notices = [*checks.notices_on_lines(lines, folder and full_path(document.file, folder))]
+    notices += conda_channels.notices_on_channels(file)
     notices += checks.notices_on_lock(file, variables)
     for text in notices:
         document.caution(key_path, printable(text), LoggedNotice)

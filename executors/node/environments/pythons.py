@@ -14,6 +14,7 @@ from cluster_reconciler.executors.node.environments.marker import BuildFailed
 from cluster_reconciler.executors.node.environments.tools import provide_uv
 
 _RANGE = r"""(?m)^[^#\n]*\b(?:requires-python|python_requires) *= *["']?([<>=!~][<>=!~\d.*, ]+)"""
+_RANGE_OF_POETRY = r'(?m)^\[tool\.poetry\.dependencies\]\n(?:(?!\[).*\n)*?python = "([<>^][^|"]*)"'
 _CLAUSE = r"([<>]=?|[=!~]=) *(\d+(?:\.\d+)*)(\.\*)?"
 _COMPARISONS = {
     "<": operator.lt,
@@ -32,7 +33,9 @@ def switch_if_unfit(build_files: list[str], *, is_chosen: bool) -> None:
 
     The range is read from the text, since the backend may not even run on this Python.
     """
-    ranges = (one.strip(", ") for text in build_files for one in re.findall(_RANGE, text))
+    text = "\n".join(build_files)
+    ranges = [one.strip(", ") for one in re.findall(_RANGE, text)]
+    ranges += (one.replace("^", ">=") for one in re.findall(_RANGE_OF_POETRY, text))
     wanted = ",".join(dict.fromkeys(ranges))
     if fits(sys.version_info[:3], wanted):
         return
@@ -72,7 +75,7 @@ def _provide(wanted: str) -> str:
         return found
     # The oldest that fits is the likeliest to have wheels of the project's pins.
     minors = (f"3.{minor}" for minor in range(8, 30) if fits((3, minor, 99), wanted))
-    env = {"UV_SYSTEM_CERTS": "1", **os.environ, "UV_PYTHON_INSTALL_BIN": "0"}
+    env = {**os.environ, "UV_PYTHON_INSTALL_BIN": "0"}
     installer.run(uv, "python", "install", next(minors, request), env=env)
     if found := _find(uv, request):
         return found
