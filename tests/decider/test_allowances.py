@@ -8,9 +8,15 @@ from msgspec.structs import replace
 from cluster_reconciler import BootSpec, ReadyCheck, RetryPolicy
 from cluster_reconciler.actors.testing import words
 from cluster_reconciler.actors.testing.words import SESSION, at, node, seen
-from cluster_reconciler.decider.allowances import join_progress
+from cluster_reconciler.decider.allowances import join_progress, start_allowance
 from cluster_reconciler.decider.standstill import standstill
-from cluster_reconciler.messages import BootstrapCancelled, BootstrapObserved, BootstrapStage, Drain
+from cluster_reconciler.messages import (
+    BootstrapCancelled,
+    BootstrapObserved,
+    BootstrapStage,
+    Drain,
+    Lifecycle,
+)
 
 HOUR = timedelta(hours=1)
 VERIFY = {"verify_commands": ("fetch", "unpack"), "verify_time": HOUR}
@@ -50,6 +56,17 @@ def test_a_nodes_startup_deadline_allows_extra_time_for_its_remaining_startup_ch
     seen(cluster, report)
 
     assert node(cluster).progress.deadline == at(600) + hours * HOUR
+
+
+@pytest.mark.parametrize(("report", "hours"), [(CHECKING, 1), (STARTING, 0)])
+def test_edited_code_has_setup_time_to_be_installed_before_the_command(report, hours):
+    cluster = cluster_of()
+    seen(cluster, report)
+    record = node(cluster).record
+    boot = replace(record.desired.boot, lifecycle=Lifecycle(install=(".",), setup_time=HOUR))
+    record = replace(record, desired=replace(record.desired, boot=boot))
+
+    assert start_allowance(replace(node(cluster), record=record)) == hours * HOUR
 
 
 def test_the_startup_timeout_is_extended_by_the_timeout_of_the_readiness_check():

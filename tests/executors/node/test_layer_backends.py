@@ -77,7 +77,9 @@ def test_an_extension_is_compiled_again_in_the_same_folder_or_fails_with_its_err
     assert task.build().says("python -c 'import fast; print(fast.__doc__)'") == "second"
 
     (task.copy / "fast.c").write_text("#include <absent.h>")
-    assert task.build().error.startswith("'.' cannot be installed: fast.c:1:10: fatal error: absent")
+    assert task.build().error.startswith(
+        "'.' cannot be installed: fast.c:1:10: fatal error: absent"
+    )
 
 
 @both_installers
