@@ -24,6 +24,8 @@ from cluster_reconciler.executors import secret_names
 from cluster_reconciler.executors.patterns import lazy_pattern
 
 PROJECT, LOCK = "pyproject.toml", "uv.lock"
+UNLOCKED = "pyproject.toml.txt"
+"""The name under which nodes get the dependencies of a project without a lock."""
 CONDA_SUFFIXES = ".yml", ".yaml"
 BYTES_MAX = 8 * 1024 * 1024
 """The size limit of all files together.  They travel in one message of at most 16 MiB."""
@@ -275,12 +277,12 @@ class _Reader:
             raise UnusableRequirements(
                 f"this is no {PROJECT}", "name that file, or a requirements.txt"
             )
-        self.files[PROJECT] = self._text(self._top).encode()
+        project = self._text(self._top)
         lock = os.path.join(self._folder, LOCK)
         if not os.path.exists(lock):
-            self.paths.append(lock)
-            remedy = 'write install = "." in place of requirements, or run `uv lock`'
-            raise UnusableRequirements(f"it has no {LOCK}", remedy)
+            self._add_unlocked(project)
+            return
+        self.files[PROJECT] = project.encode()
         text = self._text(lock)
         self.files[LOCK] = text.encode()
         for name in "uv.toml", ".python-version":
@@ -295,6 +297,21 @@ class _Reader:
         if self.folders:  # Without any, further files would change a released digest.
             for _, place in sources:
                 self._add_member(place)
+
+    def _add_unlocked(self, text: str) -> None:
+        """Add the dependencies of a project as a file for pip, and its range of Pythons."""
+        try:
+            project = tomllib.loads(text)["project"]
+            lines = msgspec.convert(project["dependencies"], list[str])
+        except tomllib.TOMLDecodeError as error:
+            raise UnusableRequirements(f"it is no TOML 1.0: {error}", "correct it") from None
+        except (LookupError, TypeError, msgspec.ValidationError):
+            cause = f"it has no {LOCK}, and no list `dependencies` in [project]"
+            raise UnusableRequirements(cause, "list them there, or name a file for pip") from None
+        self.name = UNLOCKED
+        self._add_lines("\n".join(lines), self._top, UNLOCKED)
+        pythons = project.get("requires-python", "")
+        self.files["project/pythons"] = f"requires-python = {pythons}".encode()
 
     def _add_locked_packages(self, place: str) -> None:
         if os.path.normpath(place).startswith(".."):

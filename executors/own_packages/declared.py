@@ -45,20 +45,40 @@ def build_file(folder: Path) -> str:
     # No parser is used, because the installer may know a newer TOML.
     if re.search(r"""(?m)^[\s\["']*(project|build-system|tool\.poetry)\b""", project):
         return PROJECT
-    if "[metadata]" in text_of(folder / "setup.cfg") and (folder / PROJECT).exists():
+    if setup_section(folder, "metadata") and (folder / PROJECT).exists():
         return PROJECT
     return ""
 
 
-def extras_of(folder: Path) -> list[str] | None:
-    """Return the package's extras, or None if only its backend knows them."""
-    text = text_of(folder / PROJECT)
-    project = table_in(text, "project")
-    if not project or "optional-dependencies" in str(project.get("dynamic")):
-        return None
-    if table_in(text, "tool", "poetry", "extras"):
-        return None
-    return [*map(normal_name, table_in(text, "project", "optional-dependencies"))]
+def setup_section(folder: Path, name: str) -> dict[str, str]:
+    """Return a section of the folder's `setup.cfg`, or an empty one if there is none."""
+    parser = configparser.RawConfigParser(strict=False)
+    with suppress(configparser.Error):
+        parser.read_string(text_of(folder / "setup.cfg"))
+        return dict(parser.items(name))
+    return {}
+
+
+def extras_of(folder: Path) -> list[str]:
+    """Return the extras that the package's files spell out."""
+    project = text_of(folder / PROJECT)
+    names = [
+        *table_in(project, "project", "optional-dependencies"),
+        *table_in(project, "tool", "poetry", "extras"),
+        *table_in(project, "tool", "setuptools", "dynamic", "optional-dependencies"),
+        *setup_section(folder, "options.extras_require"),
+    ]
+    for node in _setup_nodes(folder, "extras_require"):
+        match node:
+            case ast.keyword(arg="extras_require", value=ast.Dict(keys=keys)):
+                names += (str(key.value) for key in keys if isinstance(key, ast.Constant))
+    return sorted({*map(normal_name, names)})
+
+
+def has_static_extras(folder: Path) -> bool:
+    """Return whether the backend can add nothing to `extras_of`."""
+    project = table_in(text_of(folder / PROJECT), "project")
+    return bool(project) and "optional-dependencies" not in str(project.get("dynamic"))
 
 
 def dependencies_of(folder: Path, extras: list[str]) -> list[str]:
@@ -76,20 +96,18 @@ def scripts_of(folder: Path) -> set[str]:
     project = text_of(folder / PROJECT)
     names = {*table_in(project, "project", "scripts")}
     names.update(table_in(project, "tool", "poetry", "scripts"))
-    with suppress(configparser.Error):
-        settings = configparser.RawConfigParser(strict=False)
-        settings.read_string(text_of(folder / "setup.cfg"))
-        names.update(re.findall(_SCRIPT, settings.get("options.entry_points", "console_scripts")))
-    return names | _scripts_in_code(text_of(folder / "setup.py"))
-
-
-def _scripts_in_code(code: str) -> set[str]:
-    """Return the names in those strings of a `setup.py` that have the form of an entry point."""
-    names: set[str] = set()
-    if "console_scripts" not in code:
-        return names
-    with suppress(SyntaxError, ValueError), warnings.catch_warnings(action="ignore"):
-        for node in ast.walk(ast.parse(code)):
-            if isinstance(node, ast.Constant) and isinstance(node.value, str):
-                names.update(re.findall(_SCRIPT, node.value))
+    listed = setup_section(folder, "options.entry_points").get("console_scripts", "")
+    names.update(re.findall(_SCRIPT, listed))
+    for node in _setup_nodes(folder, "console_scripts"):
+        if isinstance(node, ast.Constant) and isinstance(node.value, str):
+            names.update(re.findall(_SCRIPT, node.value))
     return names
+
+
+def _setup_nodes(folder: Path, word: str) -> list[ast.AST]:
+    """Return the nodes of the syntax tree of the folder's `setup.py`, if that has the word."""
+    code = text_of(folder / "setup.py")
+    if word in code:
+        with suppress(SyntaxError, ValueError), warnings.catch_warnings(action="ignore"):
+            return [*ast.walk(ast.parse(code))]
+    return []

@@ -25,7 +25,7 @@ def all_entries(install: Iterable[str], file: str, copy: str) -> tuple[str, ...]
     for entry in install:
         _add(wanted, entry, [copy])
     named = source_folders(file)
-    if os.path.basename(file) != PROJECT:
+    if not has_lock(file):
         for folder in named:
             _add(wanted, folder.entry, [*folder.bases, copy])
     elif wanted or named:
@@ -37,11 +37,16 @@ def all_entries(install: Iterable[str], file: str, copy: str) -> tuple[str, ...]
     return tuple(sorted(entries, key=lambda entry: not is_locked_project(entry, file, copy)))
 
 
-def is_locked_project(entry: str, file: str, copy: str) -> bool:
-    """Return whether the entry is the project that `requirements` names with the path `file`."""
+def has_lock(file: str) -> bool:
+    """Return whether the `requirements` at this path are a project with a `uv.lock`."""
     project, name = os.path.split(file)
+    return name == PROJECT and os.path.exists(os.path.join(project, LOCK))
+
+
+def is_locked_project(entry: str, file: str, copy: str) -> bool:
+    """Return whether the entry is the locked project that `requirements` names as `file`."""
     folder = os.path.join(copy, folder_and_extras(entry)[0])
-    return name == PROJECT and os.path.realpath(folder) == os.path.realpath(project)
+    return has_lock(file) and os.path.realpath(folder) == os.path.realpath(os.path.dirname(file))
 
 
 def source_folders(file: str) -> tuple[SourceFolder, ...]:

@@ -29,15 +29,21 @@ def needed(project: str, lock: str, extras: Mapping[str, Sequence[str]]) -> list
     for package in parsed["package"]:
         if folder_of(package) in extras:
             needs.append({"name": package["name"], "extra": extras[folder_of(package)]})
-    reached: dict[tuple[int, str], Package] = {}
-    for need in needs:
-        for package in (one for one in parsed["package"] if _is_meant(need, one)):
-            lists = {"": package.get("dependencies"), **package.get("optional-dependencies", {})}
-            for extra in ("", *need.get("extra", ()), *need.get("extras", ())):
-                if (id(package), extra) not in reached:
-                    reached[id(package), extra] = package
-                    needs += lists.get(extra) or []
-    return [package for (_, extra), package in reached.items() if not extra]
+    packages = []
+    followed = set()
+    for need in needs:  # It grows by what each package depends on.
+        for number, package in enumerate(parsed["package"]):
+            if not _is_meant(need, package):
+                continue
+            if (number, "") not in followed:
+                followed.add((number, ""))
+                packages.append(package)
+                needs += package.get("dependencies", [])
+            for extra in need.get("extra") or need.get("extras", ()):
+                if (number, extra) not in followed:
+                    followed.add((number, extra))
+                    needs += package.get("optional-dependencies", {}).get(extra, [])
+    return packages
 
 
 def _is_meant(need: Package, package: Package) -> bool:

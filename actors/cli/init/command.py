@@ -16,7 +16,7 @@ from cluster_reconciler.actors.cli.usage import PROGRAM
 from cluster_reconciler.actors.control import PROJECT_FILE
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs
 from cluster_reconciler.actors.control.run_dir.folder import run_folders
-from cluster_reconciler.actors.shapes.shape_file import load
+from cluster_reconciler.actors.shapes.shape_file import Loading, load
 from cluster_reconciler.actors.shapes.syntax.command_words import expandable, is_code
 from cluster_reconciler.executors.kinds.paths import HOME
 from cluster_reconciler.executors.node.files import KEPT_BYTES_MAX, KEPT_MAX
@@ -42,7 +42,8 @@ def init(options: Options, output: Output) -> int:
     except FileExistsError:
         output.inform(f"{PROJECT_FILE} is there already: edit it, or move it away and try again")
         return INVALID
-    if obstacles := _obstacles(options, found):
+    loading = load(PROJECT_FILE)
+    if obstacles := _obstacles(options, found, loading):
         output.data(f"{PROJECT_FILE} is written, but cannot run yet")
     else:
         output.data(
@@ -50,6 +51,9 @@ def init(options: Options, output: Output) -> int:
         )
     choices = _choices(options, found) if options.hosts else _offers(found)
     output.inform_escaped(*choices, *_alternatives(found), *_fate_of_files(options), *obstacles)
+    for caution in loading.cautions:
+        if caution.path.endswith(".command"):
+            output.inform_escaped(str(caution))
     return DONE
 
 
@@ -72,12 +76,12 @@ def _refused_outputs(paths: list[str]) -> Iterator[str]:
             yield f"--outputs {quoted(path)}: {why}; give a relative path such as model.pt"
 
 
-def _obstacles(options: Options, found: Discovery) -> list[str]:
+def _obstacles(options: Options, found: Discovery, loading: Loading) -> list[str]:
     """Return the reasons why `up` would refuse the new file."""
     if options.hosts and found.requirements in found.problems:
         return [_problem_of(found.requirements, found)]
     if options.hosts:
-        return [str(fault) for fault in load(PROJECT_FILE, advises=False).faults]
+        return [str(fault) for fault in loading.faults]
     if sys.platform != "linux":
         return ["nodes on this machine need Linux; remove the file, and use `init --host HOST`"]
     return []

@@ -7,13 +7,12 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from cluster_reconciler.actors.cli.init.package import expects_install, extras_of, is_package
 from cluster_reconciler.actors.shapes.checks.requirements import checked_lines
-from cluster_reconciler.executors.own_packages.declared import table_in, text_of
-from cluster_reconciler.executors.own_packages.entries import all_entries
+from cluster_reconciler.executors.own_packages.declared import extras_of, table_in, text_of
+from cluster_reconciler.executors.own_packages.entries import all_entries, has_lock
+from cluster_reconciler.executors.own_packages.layout import expects_install, is_package
 from cluster_reconciler.executors.requirements import (
     CONDA_SUFFIXES,
-    LOCK,
     PROJECT,
     UnusableRequirements,
 )
@@ -63,26 +62,32 @@ def discover(folder: Path) -> Discovery:
     """Choose `requirements` and `install` for the project in `folder`."""
     can_install = is_package(folder)
     files = sorted(files_in(folder), key=_preference)
-    if can_install and not os.path.exists(folder / LOCK):
-        files = [name for name in files if name != PROJECT]  # `install` reads its dependencies.
+    if can_install and PROJECT in files and not has_lock(str(folder / PROJECT)):
+        files.remove(PROJECT)  # `install` reads its dependencies.
     # A package declares what it needs, so a doubtful file would only add a risk.
     worst = _Rank.CONDA_VARIANT if can_install else _Rank.OF_A_PART
     suitable = [name for name in files if _rank(name) <= worst]
-    chosen, problems = _first_usable(folder, suitable)
+    chosen, problems = _best_usable(folder, suitable)
+
     entries = all_entries((), str(folder / chosen), str(folder)) if chosen else ()
     installed = dict(map(folder_and_extras, entries))
-    is_complete = "." in installed or (chosen == PROJECT and not expects_install(folder))
+    needs_install = can_install and "." not in installed
+    if chosen == PROJECT and not expects_install(folder):
+        needs_install = False
+
     has_sources = table_in(text_of(folder / PROJECT), "tool", "uv", "sources")
-    if not chosen and (has_sources or not can_install):
+    needs_a_file = has_sources or not can_install
+    if needs_a_file and not chosen:
         # `up` then refuses with the remedy, instead of running on other packages than are meant.
         chosen = next(iter(problems), "")
+    takes_extras = can_install or has_lock(str(folder / chosen))
     return Discovery(
         requirements=chosen,
-        other_files=tuple(name for name in files if name != chosen and name not in problems),
+        other_files=tuple(name for name in files if name not in {chosen, *problems}),
         problems=problems,
-        needs_install=can_install and not is_complete,
+        needs_install=needs_install,
         installed_by_file=entries,
-        extras=tuple(extras_of(folder)) if can_install or chosen == PROJECT else (),
+        extras=tuple(extras_of(folder)) if takes_extras else (),
         inner_packages=tuple(name for name in _inner_packages(folder) if name not in installed),
     )
 
@@ -145,31 +150,25 @@ def _preference(name: str) -> tuple[_Rank, int, bool, str]:
     return _rank(name), place, "cpu" in name.lower(), name
 
 
-def _first_usable(folder: Path, names: list[str]) -> tuple[str, dict[str, UnusableRequirements]]:
-    """Return the first file that `requirements` takes or "", and the problems of earlier ones."""
+def _best_usable(folder: Path, names: list[str]) -> tuple[str, dict[str, UnusableRequirements]]:
+    """Return the best file that `requirements` takes or "", and the problems of better ones."""
     problems: dict[str, UnusableRequirements] = {}
+    usable = ""
     for name in names:
+        if usable and name not in _USUAL_FILES:
+            break
         if problems and _rank(name) >= _Rank.PIP_VARIANT:
             break  # Such a file is no substitute for the main one.
         try:
-            _check(folder, name)
+            checked_lines(str(folder / name))
         except UnusableRequirements as unusable:
             problems[name] = unusable
         else:
-            return name, problems
-    return "", problems
-
-
-def _check(folder: Path, name: str) -> None:
-    """Raise UnusableRequirements as `validate` would, but never advise an `install` that fails."""
-    if name == PROJECT and not os.path.exists(folder / LOCK):
-        remedy = "run `uv lock`"
-        if table_in(text_of(folder / name), "tool", "poetry", "dependencies"):
-            remedy = "run `poetry export -o requirements.txt`, and name that file"
-        raise UnusableRequirements(
-            f"it has no {LOCK}, and is no package that pip can build", remedy
-        )
-    checked_lines(str(folder / name))
+            usable = name
+            # Beside a project without a lock, another usual file may have the pins.
+            if name != PROJECT or has_lock(str(folder / name)):
+                break
+    return usable, problems
 
 
 def _inner_packages(folder: Path) -> tuple[str, ...]:

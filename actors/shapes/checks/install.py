@@ -18,7 +18,12 @@ from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.kinds.paths import full_path, is_rooted
 from cluster_reconciler.executors.own_packages import declared
 from cluster_reconciler.executors.own_packages.declared import normal_name, table_in, text_of
-from cluster_reconciler.executors.own_packages.entries import all_entries, is_locked_project
+from cluster_reconciler.executors.own_packages.entries import (
+    all_entries,
+    has_lock,
+    is_locked_project,
+)
+from cluster_reconciler.executors.own_packages.layout import is_package
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.redaction.handed_over import is_controller
 from cluster_reconciler.executors.requirements import PROJECT, WITHOUT_INSTALL, installs_packages
@@ -62,7 +67,7 @@ def judge_install(
             document.conflict(key_path, cause, remedy)
         else:
             document.caution(key_path, f"{cause}; {remedy}", LoggedNotice)
-    elif not lifecycle.requirements.endswith(PROJECT):
+    elif not has_lock(lifecycle.requirements):
         for text in (*_notices_on_syntax(copy, entries), *_notices_on_sources(copy, entries)):
             document.caution(key_path, printable(text), LoggedNotice)
 
@@ -101,7 +106,7 @@ def _unusable(
         return cause, "take it out of .gitignore, `outputs` and `inputs`"
     known = declared.extras_of(folder)
     for extra in extras:
-        if known is not None and extra not in known:
+        if extra not in known and declared.has_static_extras(folder):
             cause = f"the {PROJECT} in {quoted(name)} has no extra {quoted(extra)}"
             return cause, f"remove it; the package has {some(known, 8) if known else 'none'}"
     return None
@@ -117,7 +122,7 @@ def _why_no_package(copy: pathlib.Path, name: str) -> _Refusal:
     if not os.path.isdir(folder):
         remedy = 'name one, as in ".[train]" or "libs/a", and list other packages in `requirements`'
         return f"{quoted(name)} is no folder in that of `copy`", remedy
-    if "[metadata]" in text_of(folder / "setup.cfg"):
+    if declared.setup_section(folder, "metadata"):
         cause = f"{quoted(name)} has only a setup.cfg, which installers do not accept"
         return cause, f"put an empty {PROJECT} beside it"
     cause = f"{quoted(name)} has no setup.py, and no {PROJECT} that describes a package"
@@ -173,7 +178,10 @@ def _notices_on_command(
         have = {extra for extras in installed.values() for extra in extras}
         if asked := _extras_of_uv_run(command, copy) - have:
             extras = ",".join(sorted({*asked, *installed.get(".", ())}))
-            yield f'`uv run` adds no extras to the environment; write install = ".[{extras}]"'
+            remedy = f'write install = ".[{extras}]"'
+            if not (is_package(copy) or has_lock(str(copy / PROJECT))):
+                remedy = f'run `uv lock`, and with requirements = "{PROJECT}" {remedy}'
+            yield f"`uv run` adds no extras to the environment; {remedy}"
         command = re.sub(r"\buv run ", "", command)
     if "." in installed or not folder_of("copy", checked, path)[1]:
         return
@@ -181,7 +189,7 @@ def _notices_on_command(
         remedy = 'add install = "."'
         if checked.providers[group.provider].kind == "docker":
             remedy = _IN_SETUP
-        elif _unsupported(checked, path):
+        elif _unsupported(checked, path) or not is_package(copy):
             remedy = "start its module with `python -m`"
         yield (
             f"{name} is a program of this project, which nodes do not install, so it is missing "
@@ -194,5 +202,5 @@ def _extras_of_uv_run(command: str, copy: pathlib.Path) -> set[str]:
     with_value = r"(?:--(?:extra|group|with|python|package|project|env-file)|-p) +\S+"
     options = " ".join(re.findall(rf"\buv run((?: +(?:{with_value}|-\S+))+)", command))
     if "--all-extras" in options:
-        return {*(declared.extras_of(copy) or ())}
+        return {*declared.extras_of(copy)}
     return {*map(normal_name, re.findall(r"""--extra[ ="']+([\w.-]+)""", options))}

@@ -13,6 +13,7 @@ from urllib.parse import unquote
 from cluster_reconciler.executors import requirements
 from cluster_reconciler.executors.own_packages import entries
 from cluster_reconciler.executors.own_packages.declared import table_in, text_of
+from cluster_reconciler.executors.own_packages.layout import is_package
 from cluster_reconciler.executors.providers import extras
 from cluster_reconciler.executors.requirements import LOCK, OWN_CODE, PROJECT, UnusableRequirements
 from cluster_reconciler.executors.text import some
@@ -28,6 +29,11 @@ _INSTEAD_OF = {
     "setup.py": _USE_INSTALL,
     "setup.cfg": _USE_INSTALL,
 }
+_CHOOSES_PACKAGES = (
+    r"^(source|dependencies|workspace|override|constraint|exclude-|resolution|prerelease)"
+    r"|index|find-links"
+)
+"""Matches the settings of uv, Poetry and PDM without which other packages would be installed."""
 _NO_SOURCES = "UV_NO_SOURCES"
 _GIT_URL = r"\bgit\+\w+://[^/\s]*(?P<path>/[^\s@#?;]+)(@(?P<revision>[^\s#?;]+))?"
 _PINNED = r"[0-9a-fA-F]{7,64}|v?\d+\.\d+\.\d+|\$\{\w+\}"
@@ -66,13 +72,41 @@ def _check_project(path: Path, variables: Container[str]) -> None:
     has_packages = table_in(project, "project").get("dependencies") or lock.count("[[package]]") > 1
     if of_poetry and not has_packages:
         cause = "its dependencies are in [tool.poetry], which uv does not read"
-        raise UnusableRequirements(cause, f"{_USE_INSTALL}, or {_EXPORT_POETRY}")
-    if names := _outdated_packages(path, variables):
+        raise UnusableRequirements(cause, _install_or(_EXPORT_POETRY, path))
+    if not entries.has_lock(str(path)):
+        _check_unlocked(path, project)
+    elif names := _outdated_packages(path, variables):
         cause = f"{LOCK} is outdated: it does not meet {PROJECT} in {some([*names], 3)}"
         remedy = "run `uv lock`"
         if not _outdated_packages(path, [_NO_SOURCES]):
             remedy += f', or if it was made with --no-sources, set env.{_NO_SOURCES} = "1"'
         raise UnusableRequirements(cause, remedy)
+
+
+def _check_unlocked(path: Path, project: str) -> None:
+    """Refuse a project of which the list `dependencies` does not say all."""
+    if "'dependencies'" in str(table_in(project, "project").get("dynamic")):
+        cause = f"it has no {LOCK}, and its dependencies are `dynamic`"
+        raise UnusableRequirements(cause, _install_or("name a file for pip that has them", path))
+    for top in path.parent.parents:
+        members = table_in(text_of(top / PROJECT), "tool", "uv", "workspace").get("members")
+        if isinstance(members, list) and any(path.parent.match(f"{top}/{one}") for one in members):
+            raise UnusableRequirements("it is part of a workspace", f"name {top / PROJECT}")
+    remedies = (
+        (table_in(project, "tool", "uv"), "run `uv lock`"),
+        (table_in(text_of(path.with_name("uv.toml"))), "run `uv lock`"),
+        (table_in(project, "tool", "poetry"), _EXPORT_POETRY),
+        (table_in(project, "tool", "pdm"), "name the file that `pdm export -o FILE` writes"),
+    )
+    for settings, remedy in remedies:
+        for key in settings:
+            if re.search(_CHOOSES_PACKAGES, key):
+                cause = f"it has no {LOCK}, so the setting `{key}` would be ignored"
+                raise UnusableRequirements(cause, remedy)
+
+
+def _install_or(remedy: str, project: Path) -> str:
+    return f"{_USE_INSTALL}, or {remedy}" if is_package(project.parent) else remedy
 
 
 def _outdated_packages(project: Path, variables: Container[str]) -> tuple[str, ...] | None:
@@ -95,7 +129,7 @@ def _outdated_packages(project: Path, variables: Container[str]) -> tuple[str, .
 
 def notices_on_lock(file: str, variables: Container[str]) -> Iterator[str]:
     """Yield a notice if the file is a project whose lock may be outdated without a refusal."""
-    if os.path.basename(file) == PROJECT and _outdated_packages(Path(file), variables) is None:
+    if entries.has_lock(file) and _outdated_packages(Path(file), variables) is None:
         yield f"{LOCK} cannot be compared with {PROJECT}; check both with `uv lock --check`"
 
 

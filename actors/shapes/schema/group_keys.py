@@ -293,7 +293,7 @@ class GroupKeys(TypedDict, total=False):
     requirements: Annotated[
         PathText,
         Key(
-            "A requirements.txt, a pyproject.toml with a uv.lock, or conda's environment.yml.  "
+            "A requirements.txt, a pyproject.toml (with its uv.lock), or conda's environment.yml.  "
             "Each host builds an environment from it once, which comes first on the PATH.",
             to="boot.lifecycle.requirements",
             is_path=True,

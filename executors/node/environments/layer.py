@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import re
 import shutil
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -44,6 +41,20 @@ def add(folder):
     at = next((n for n, path in enumerate(paths) if path in sites), len(paths))
     sys.path[:] = paths[:at] + added + paths[at:]
 
+projects = dict()
+
+def add_projects():
+    """Put the folder of each setup.py on the path as old pips did, but behind all packages."""
+    for name, folder in projects.items():
+        for path in sys.path[sys.path.index(os.path.dirname(__file__)):]:
+            if is_checkout(path, name):  # The host's own would come first, with its old code.
+                sys.path.remove(path)
+        sys.path.append(folder)
+
+def is_checkout(path, name):
+    files = os.listdir(path) if os.path.exists(path + "/setup.py") else []
+    return name + ".egg-info" in (file.lower().replace("_", "-") for file in files)
+
 if os.environ.get("{LAYER_VARIABLE}"):
     add(os.environ["{LAYER_VARIABLE}"] + "/lib/python%d.%d/site-packages" % sys.version_info[:2])
 '''
@@ -54,6 +65,7 @@ _VERSION_VARIABLES = (
     "UV_DYNAMIC_VERSIONING_BYPASS",
     "PBR_VERSION",
 )
+_FALLBACK = r"""(?m)^[^#\n]*\bfallback[_-]version["']? *[=:] *["']?(v?\d[\w.+!-]*)"""
 _OLD_SETUPTOOLS = "setuptools>=64,<80"
 """These make editable wheels, and still have `pkg_resources` and the commands of their time."""
 _TEXT = r""""[^"\n]*"|'[^'\n]*'|\#.*"""
@@ -78,6 +90,8 @@ def prepare(environment: str, names: frozenset[str]) -> None:
     site = _site_of(environment)
     (site / f"{LAYER_HOOK}.py").write_text(_HOOK)
     (site / "!layer.pth").write_text(f"import {LAYER_HOOK}\n")  # They are read in sorted order.
+    # This one sorts after the file that adds the borrowed packages.
+    (site / "~projects.pth").write_text(f"import {LAYER_HOOK} as h; h.add_projects()\n")
     Path(environment, software.LAYERED_FILE).write_text("\n".join(sorted(names)))
 
 
@@ -101,19 +115,21 @@ def install(order: Order, environment: str, *, may_use_it: bool = True) -> list[
             installer.say(f"installing the package in {entry.folder!r}")
             before = set(site.glob("*.dist-info"))
             try:
-                with _alone_in(folder):
-                    _build(command, order, entry, environment if may_use_it else "")
+                _build(command, order, entry, environment if may_use_it else "")
                 packages.append(read_package(entry, _new_metadata(site, before)))
             except BuildFailed as error:
                 # Without the task's own folders, equal failures read the same.
                 cause = str(error).replace(Path(order.copy).as_uri(), ".").replace(order.copy, ".")
                 raise BuildFailed(f"{entry.folder!r} cannot be installed: {cause}") from None
+            if os.path.exists(f"{folder}/setup.py"):
+                line = f"import {LAYER_HOOK} as h; h.projects[{packages[-1].name!a}] = {folder!a}\n"
+                (site / f"folder-{number}.pth").write_text(line)
     return packages
 
 
 def _build(command: frontend.Frontend, order: Order, entry: Entry, environment: str) -> None:
     folder = os.path.normpath(os.path.join(order.copy, entry.folder))
-    env = dict.fromkeys(_VERSION_VARIABLES, entry.version or "0.0.0")
+    env = dict.fromkeys(_VERSION_VARIABLES, entry.version or _version_without_git(folder))
     options = ["--no-deps", "--prefix", order.layer, "-e", Path(folder).as_uri()]
     if not command.is_uv:
         # Otherwise pip would remove the package of that name from the shared environment.
@@ -133,6 +149,19 @@ def _build(command: frontend.Frontend, order: Order, entry: Entry, environment: 
         command.run(*options, "--no-build-isolation", **env)
     except BuildFailed as error:
         raise (error if has_tools else in_isolation) from None
+
+
+def _version_without_git(folder: str) -> str:
+    """Return the version of an unpacked release, or else the project's fallback."""
+    released = re.findall(r"(?m)^Version: *(\S+)", installer.text_of(f"{folder}/PKG-INFO"))
+    fallbacks = re.findall(_FALLBACK, "\n".join(build_files_in(folder)))
+    return next(iter(released + fallbacks), "0.0.0")
+
+
+def build_files_in(folder: str) -> list[str]:
+    """Return the texts of the files that may describe the package in a folder."""
+    names = "pyproject.toml", "setup.cfg", "setup.py"
+    return [installer.text_of(f"{folder}/{name}") for name in names]
 
 
 def _fetch_build_tools(command: frontend.Frontend, folder: str, environment: str, to: str) -> bool:
@@ -172,15 +201,3 @@ def _new_metadata(site: Path, before: set[Path]) -> Path:
 def _site_of(environment: str) -> Path:
     """Return the real folder of the packages.  Conda also has a link from `python3.1`."""
     return next(Path(environment).glob("lib/py*/site-packages")).resolve()
-
-
-@contextmanager
-def _alone_in(folder: str) -> Iterator[None]:
-    """Take turns with the local nodes that have no copy, since a backend writes to the folder."""
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        with suppress(OSError):  # The disk may have no locks.
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
-        yield
-    finally:
-        os.close(descriptor)

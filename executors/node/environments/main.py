@@ -73,6 +73,11 @@ def main(
     secrets = [os.environ.get(variable, "") for variable in hidden]
     try:
         os.makedirs(home, 0o700, exist_ok=True)
+        if name == "pyproject.toml.txt":  # It is made of a project without a lock.
+            from cluster_reconciler.executors.node.environments import installer, pythons
+
+            wanted = installer.files_in(packed).get("project/pythons", b"").decode()
+            pythons.switch_if_unfit([wanted], is_chosen="chosen" in flags)
         if has_layer:
             from cluster_reconciler.executors.node.environments import own
 

@@ -71,15 +71,9 @@ def read_order(packed: str, name: str, lent: dict[str, str], flags: str, node: s
 
 def provide(key: str, order: layer.Order, secrets: list[str]) -> str:
     """Install the layer, and return the folder of its environment.  Raises BuildFailed."""
-    build_files = [
-        installer.text_of(f"{entry.folder}/{name}")
-        for entry in order.entries
-        for name in ("pyproject.toml", "setup.cfg", "setup.py")
-    ]
+    build_files = [text for entry in order.entries for text in layer.build_files_in(entry.folder)]
     if not order.name.endswith((*CONDA_SUFFIXES, ".toml")):  # These choose their own Python.
         pythons.switch_if_unfit(build_files, is_chosen="chosen" in order.flags)
-    if order.name != "pyproject.toml" and "[tool.uv.sources" in "".join(build_files):
-        installer.say('`tool.uv.sources` counts only with requirements = "pyproject.toml"')
     if "again" in order.flags and (kept := _update_private(key, order)):
         return kept
     note = Path(f"{key}-{_digest(build_files)}.last")

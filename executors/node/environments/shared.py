@@ -44,8 +44,7 @@ def build_for_layer(folder: str, order: layer.Order, declared: Declared) -> None
             _add_missing(folder, order, declared.needs)
         else:
             # Resolved together, neither side breaks what the other needs, and torch comes once.
-            pinned = {software.normalised("".join(one)) for one in re.findall(_PINNED, text)}
-            lines = _lines(declared.needs, pinned)
+            lines = _lines(declared.needs, _pinned_in(text))
             if name:
                 lines = f"{Path(name).read_text('utf-8')}\n\n{lines}"
             Path(name or _DECLARED).write_text(f"{lines}\n", "utf-8")
@@ -59,8 +58,7 @@ def build_for_layer(folder: str, order: layer.Order, declared: Declared) -> None
 def add_to_private(folder: str, order: layer.Order, needs: frozenset[Need]) -> None:
     """Install new dependencies into an environment that no other node uses.  Raises BuildFailed."""
     with installer.among_files(order.packed, order.name, f"{folder}.files"):
-        pins = re.findall(_PINNED, frontend.lines_for_pip(order.name))
-        pinned = {software.normalised("".join(pin)) for pin in pins}
+        pinned = _pinned_in(frontend.lines_for_pip(order.name))
         needs_pip = order.lent or order.name.endswith(CONDA_SUFFIXES)
         choose = frontend.for_packages if needs_pip else frontend.for_layer
         command = choose(folder, order.name, order.flags)
@@ -89,6 +87,10 @@ def _add_missing(folder: str, order: layer.Order, needs: frozenset[Need]) -> Non
     kept = Path("already-installed.txt")
     kept.write_text("".join(f"{name}=={version}\n" for name, version in present.items()))
     command.run("-r", _DECLARED, "-c", kept.name)
+
+
+def _pinned_in(text: str) -> set[str]:
+    return {software.normalised(name or egg) for name, egg in re.findall(_PINNED, text)}
 
 
 def _lines(needs: frozenset[Need], pinned: set[str]) -> str:

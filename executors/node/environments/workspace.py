@@ -33,36 +33,47 @@ NO_WORKSPACE = Workspace([], [], frozenset(), [[]])
 def read(lock: str, entries: list[Entry]) -> Workspace:
     """Find the entries in the text of a lock.  The current folder must be the node's."""
     top = entries[0].folder if entries[0].is_locked_project else "."
-    local = {
-        os.path.normpath(os.path.join(top, path)): (name, kind)
-        for name, kind, path in re.findall(_LOCAL, lock)
-        if not os.path.isabs(path)
-    }
-    members = "".join(re.findall(r"(?m)^members = \[[^\]]*", lock))
+    local = _local_packages(lock, top)
+    listed = "".join(re.findall(r"(?m)^members = \[[^\]]*", lock))
+    members = re.findall(r'"([^"]+)"', listed)
     skipped = [f"--no-install-package={name}" for name, _ in local.values()]
-    syncs = [[*skipped]]
+    of_project = [*skipped]
+    of_members = []
     locked = []
     unpackaged = []
     names = set()
     for entry in entries:
-        name, kind = local.get(os.path.normpath(entry.folder), ("", "virtual"))
+        # The top of a workspace may be no project, and then has no name.
+        name, kind = local.get(os.path.normpath(entry.folder), ("", ""))
         extras = [f"--extra={extra}" for extra in entry.extras]
+        is_dependency = name and entry.folder != top
         if entry.is_locked_project:
-            syncs[0] += extras
-        elif f'"{name}"' in members:
-            syncs.append([*skipped, *extras, "--inexact", "--no-dev", f"--package={name}"])
-        elif extras or not name or entry.folder == top:
-            continue
+            of_project += extras
+        elif name in members:
+            of_members.append([*skipped, *extras, "--inexact", "--no-dev", f"--package={name}"])
+        elif extras or not is_dependency:
+            continue  # The lock may lack what it needs.
         locked.append(entry)
-        if kind == "virtual" and not (name and _is_meant_as_package(Path(entry.folder))):
-            unpackaged.append(entry)
-        else:
+        if name and _is_package(kind, Path(entry.folder)):
             names.add(name)
-    return Workspace(locked, unpackaged, frozenset(names), syncs)
+        else:
+            unpackaged.append(entry)
+    return Workspace(locked, unpackaged, frozenset(names), [of_project, *of_members])
 
 
-def _is_meant_as_package(folder: Path) -> bool:
-    """Return whether a project without `build-system` needs more than its folder on the path."""
+def _local_packages(lock: str, top: str) -> dict[str, tuple[str, str]]:
+    """Return the name and the kind of source of each package in the copy, by its folder."""
+    return {
+        os.path.normpath(os.path.join(top, path)): (name, kind)
+        for name, kind, path in re.findall(_LOCAL, lock)
+        if not os.path.isabs(path)
+    }
+
+
+def _is_package(kind: str, folder: Path) -> bool:
+    """Return whether a project of the lock needs more than its folder on the path."""
+    if kind != "virtual":
+        return True
     project = (folder / "pyproject.toml").read_text("utf-8", "replace")
     if re.search(r"(?m)^package *= *false", project):
         return False

@@ -76,7 +76,9 @@ def notices(key):
         ({TOML: "", **CFG}, None, ".", "it has viz"),
         ({TOML: PROJECT, "src/lab.py": "", **FLAT}, None, ".", "install: this project"),
         ({TOML: PROJECT, "tests/a": "", ".gitignore": "configs/", **FLAT}, None, ".", ""),
-        ({TOML: PROJECT, TXT: "", **FLAT}, TXT, None, "; run `uv lock`"),
+        ({TOML: PROJECT, TXT: "", **FLAT}, TXT, None, f"{TOML} instead"),
+        ({TOML: PROJECT, f"eval/{TXT}": "", **FLAT}, TOML, None, ""),
+        ({TOML: PROJECT, "train.py": "", "model.py": ""}, TOML, None, ""),
         ({TOML: PROJECT, "main.py": "", **LOCK}, TOML, None, ""),
         ({TOML: HATCH, TXT: "", **LOCK, **FLAT}, TOML, ".", f"{TXT} instead"),
         ({TOML: POETRY, **FLAT}, None, ".", "it has plots"),
@@ -95,8 +97,8 @@ def test_init_chooses_what_the_project_has_and_says_so(capsys, files, requiremen
 
 
 @pytest.mark.parametrize("code", [FLAT, {"train.py": "", "model.py": ""}])
-def test_dependencies_that_nothing_can_install_are_refused_until_they_are_locked(capsys, code):
-    write({TOML: PROJECT, **code})
+def test_dependencies_from_an_index_of_uv_are_refused_until_they_are_locked(capsys, code):
+    write({TOML: f"{PROJECT}[[tool.uv.index]]\nurl = 'https://h'", **code})
 
     init("--job --host gpu1")
 
@@ -178,13 +180,14 @@ def test_on_macos_init_points_to_a_host(capsys, monkeypatch):
     ],
 )
 def test_a_variable_without_a_value_gets_the_line_that_keeps_its_text(
-    monkeypatch, matrix, typed, printed
+    capsys, monkeypatch, matrix, typed, printed
 ):
     monkeypatch.setenv("n", "1")
     init(f"--job -- {typed}")
     FILE.write_text(FILE.read_text() + matrix)
 
     [notice] = notices("command")
+    assert notice in capsys.readouterr().err
     line = notice.partition(", write ")[2]
     FILE.write_text(re.sub(r"(?m)^command.*", lambda _: line, FILE.read_text()))
 

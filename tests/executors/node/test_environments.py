@@ -392,3 +392,13 @@ def test_a_removed_environment_is_not_built_from_a_cache_that_was_purged_with_it
     shutil.rmtree(built)
 
     assert host.run(f"{host.build('tiny')}/bin/tiny").stdout == "tiny 1.0\n"
+
+
+def test_a_project_without_a_lock_gets_its_dependencies_on_a_python_that_it_allows(host):
+    project = PROJECT.format(["tiny", 'absent; os_name == "nt"'])
+
+    folder = host.build(project, "pyproject.toml")
+
+    assert host.run(f"{folder}/bin/tiny").stdout == "tiny 1.0\n"
+    chosen = {"name": "pyproject.toml", "CLUSTER_RECONCILER_PYTHON": "python3"}
+    assert "needs Python <3.8, not" in host.failure(project.replace(">=", "<"), **chosen)

@@ -188,6 +188,37 @@ def test_an_editable_finder_wins_over_a_borrowed_package_but_not_over_pythonpath
     assert task.report["packages"] == {"torch": "0.5"}
 
 
+@pytest.mark.parametrize(
+    "code",
+    ["packages=find_packages()", pytest.param("py_modules=['ldm']", marks=pytest.mark.proof)],
+)
+def test_the_folder_of_a_setup_py_hides_an_old_checkout_but_no_package(debian, code):
+    with zipfile.ZipFile(wheel(debian.folder, "torch", "0.5")) as archive:
+        archive.extractall(debian.site)
+    debian.write({"setup.py": SETUP.format(f"{code}, install_requires=['tiny']")})
+    debian.write({"ldm/util.py": "print('old')", "utils.py": "print('old')"})
+    old = shutil.copytree(debian.project, debian.folder / "old")
+    (old / "lab.egg-info").mkdir()
+    (debian.site / "easy-install.pth").write_text(str(old))
+    debian.write({"ldm/util.py": "print('new')", "utils.py": "print('new')"})
+    debian.write({"tiny/run.log": "", "torch.py": "1 / 0"})
+    debian.write({"scripts/train.py": "import ldm.util, utils, tiny, torch; tiny.main()"})
+
+    task = debian.build()
+
+    assert task.says("cd 'the copy'; python scripts/train.py") == "new\nnew\ntiny 2.0"
+
+
+def test_without_git_the_version_is_that_of_the_release_or_the_fallback(host):
+    tell = "import os; raise OSError(os.environ['SETUPTOOLS_SCM_PRETEND_VERSION'])"
+    host.package(first=tell, toml='[tool.setuptools_scm]\nfallback_version = "2.1"')
+    assert host.build().error.endswith("OSError: 2.1")
+
+    host.write({"PKG-INFO": "Metadata-Version: 2.1\nVersion: 3.0\n"})
+
+    assert host.build().error.endswith("OSError: 3.0")
+
+
 @pytest.mark.parametrize("way", ["variable", "pip.conf", "file"])
 def test_the_backend_comes_from_the_index_that_pip_would_use(debian, way):
     private = debian.env["UV_DEFAULT_INDEX"].replace("/index", "/private")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler import ClusterShape, Group, ShapeFileError
+from cluster_reconciler import ClusterExecutor, ClusterShape, Group, ShapeFileError
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.actors.store.file import Stored, version_of
 from cluster_reconciler.executors import requirements
@@ -160,6 +160,7 @@ def test_a_workspace_without_its_lock_gets_a_notice():
         ({"install": "..", "copy": "sub"}, "outside the folder of `copy`"),
         ({"install": "numpy"}, "list other packages in `requirements`"),
         ({"install": "scripts"}, "no setup.py"),
+        ({"install": "old"}, "only a setup.cfg.*put an empty pyproject.toml"),
         ({"install": "third/python"}, "git submodule update"),
         ({"install": "ignored/a"}, "left out of the copy"),
         ({"install": "sub", "outputs": "sub"}, "left out of the copy"),
@@ -172,9 +173,27 @@ def test_a_workspace_without_its_lock_gets_a_notice():
 def test_what_no_node_could_install_is_refused_with_a_remedy(keys, advice):
     write({".gitignore": "ignored", "ignored/a/pyproject.toml": LAB})
     write({".gitmodules": "\tpath = third\n", "scripts/pyproject.toml": "[tool.ruff]"})
+    write({"old/setup.cfg": "[metadata]\nname = old"})
 
     with pytest.raises(ShapeFileError, match=advice):
         group(**{"install": ".", **keys})
+
+
+@pytest.mark.parametrize("keys", [{"install": "."}, {"requirements": "r.txt"}])
+def test_an_executor_refuses_to_install_a_folder(keys):
+    write({"r.txt": "-e ."})
+
+    with pytest.raises((ValueError, ShapeFileError), match="PYTHONPATH"):
+        ClusterExecutor(copy=".", **keys)
+
+
+def test_a_project_that_is_no_package_gets_no_advice_to_install_it_as_it_is():
+    write({"pyproject.toml": f"{LAB}dependencies = []", "data/a": "", "configs/a": ""})
+
+    said = notices('command = "lab-train; uv run --extra train t"\nrequirements = "pyproject.toml"')
+
+    assert "python -m" in said and "run `uv lock`, and" in said
+    assert installed(requirements="pyproject.toml", install="sub") == ("sub",)
 
 
 def test_a_build_on_the_login_node_is_refused():
@@ -242,7 +261,7 @@ def test_a_rented_machine_must_suit_the_torch_that_the_package_pins():
     ],
 )
 def test_a_program_of_the_project_gets_a_notice_unless_it_is_installed(files):
-    write({"pyproject.toml": "[build-system]", **files})
+    write({"pyproject.toml": "[project]\nname = 'lab'", **files})
 
     assert 'add install = "."' in notices('command = "mkdir a && SEED=1 lab-train --lr 1"')
     assert not notices('command = "lab-train"\ninstall = "."')

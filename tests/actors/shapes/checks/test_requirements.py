@@ -71,9 +71,9 @@ def test_a_file_from_which_no_shared_environment_can_be_built_is_refused(project
         group()
 
 
-def test_a_project_needs_a_lock_without_wheels_from_outside(project):
+def test_a_project_needs_dependencies_or_a_lock_without_wheels_from_outside(project):
     (project / "pyproject.toml").touch()
-    with pytest.raises(ShapeFileError, match=r'write install = "\." .* or run `uv lock`'):
+    with pytest.raises(ShapeFileError, match="no list `dependencies`"):
         group("pyproject.toml")
 
     (project / "uv.lock").write_text('source = { path = "../lib.whl" }\n')

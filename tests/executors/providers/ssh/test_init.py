@@ -3,6 +3,7 @@
 import os
 import re
 import subprocess
+from pathlib import Path
 
 import pytest
 
@@ -10,6 +11,7 @@ from cluster_reconciler.actors.cli.output import fitted
 from cluster_reconciler.actors.control.client.waiting import kept_lines
 from tests.kits.control.fixtures import user  # noqa: F401
 from tests.kits.waiting import until
+from tests.kits.wheels import wheel
 
 pytestmark = pytest.mark.server
 
@@ -36,6 +38,21 @@ def test_without_outputs_the_command_that_up_prints_fetches_the_new_files(user, 
     subprocess.run(["sh", "-c", f"scp -F {lab.config} {words}"], check=True)
 
     assert [file.read_text() for file in user.folder.glob("*/model.pt")] == ["weights\n"]
+
+
+@pytest.mark.proof
+@pytest.mark.timeout(600)
+def test_a_flat_project_without_a_lock_gets_its_dependencies(user, host):
+    tiny = wheel(user.folder, "tiny", "1.0").as_uri()
+    Path("pyproject.toml").write_text(f'[project]\nname = "a"\ndependencies = ["tiny @ {tiny}"]')
+    Path("model.py").write_text("from tiny import main")
+    Path("train.py").write_text("import model; model.main()")
+    user("init --job --host h0 --outputs log 'python train.py >log'")
+
+    user("up -d")
+    user("wait")
+
+    assert Path("outputs/worker-0/log").read_text() == "tiny 1.0\n"
 
 
 def test_the_outputs_of_a_service_are_fetched_at_its_end(user, host):

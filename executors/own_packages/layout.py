@@ -1,10 +1,7 @@
 """Judges from a project's files whether it is a package.  No code of the project is run."""
 
-import ast
-import configparser
 import os
 import re
-import warnings
 from contextlib import suppress
 from pathlib import Path
 
@@ -13,6 +10,7 @@ from cluster_reconciler.executors.node.globs import is_generated
 from cluster_reconciler.executors.own_packages.declared import (
     build_file,
     normal_name,
+    setup_section,
     table_in,
     text_of,
 )
@@ -46,7 +44,7 @@ def is_package(folder: Path) -> bool:
         return bool(table_in(project, "tool", "hatch", "build")) or _has_module(folder, name)
     if not backend.startswith("setuptools"):
         return True
-    if name or _setup_script(folder) or "name" in _setup_keys(folder, "metadata"):
+    if name or _setup_script(folder) or "name" in setup_section(folder, "metadata"):
         return _setuptools_finds_code(folder, project)
     return False
 
@@ -65,19 +63,6 @@ def expects_install(folder: Path) -> bool:
     return any(signs)
 
 
-def extras_of(folder: Path) -> list[str]:
-    """Return the names of the extras that the project's files spell out."""
-    project = text_of(folder / PROJECT)
-    names = {
-        *table_in(project, "project", "optional-dependencies"),
-        *table_in(project, "tool", "poetry", "extras"),
-        *table_in(project, "tool", "setuptools", "dynamic", "optional-dependencies"),
-        *_setup_keys(folder, "options.extras_require"),
-        *_extras_in(_setup_script(folder)),
-    }
-    return sorted(names)
-
-
 def _has_module(folder: Path, name: str) -> bool:
     """Return whether the project has code under its own name, where backends look by default."""
     paths = [*folder.glob("*"), *folder.glob("src/*")]
@@ -86,7 +71,7 @@ def _has_module(folder: Path, name: str) -> bool:
 
 def _setuptools_finds_code(folder: Path, project: str) -> bool:
     """Return False for a flat layout with several packages or modules, which it refuses."""
-    settings = [*table_in(project, "tool", "setuptools"), *_setup_keys(folder, "options")]
+    settings = [*table_in(project, "tool", "setuptools"), *setup_section(folder, "options")]
     if re.search(_NAMES_ITS_CODE, " ".join([*settings, _setup_script(folder)])):
         return True
     if os.path.isdir(folder / "src"):
@@ -111,20 +96,3 @@ def _setup_script(folder: Path) -> str:
     """Return the text of `setup.py`, or "" if it does something else, such as fetching data."""
     text = text_of(folder / "setup.py")
     return text if re.search(r"\b(setuptools|distutils|skbuild)\b", text) else ""
-
-
-def _setup_keys(folder: Path, section: str) -> list[str]:
-    parser = configparser.RawConfigParser()
-    with suppress(configparser.Error):
-        parser.read_string(text_of(folder / "setup.cfg"))
-        return parser.options(section)
-    return []
-
-
-def _extras_in(script: str) -> list[str]:
-    with suppress(SyntaxError, ValueError), warnings.catch_warnings(action="ignore"):
-        for node in ast.walk(ast.parse(script)):
-            match node:
-                case ast.keyword(arg="extras_require", value=ast.Dict(keys=keys)):
-                    return [str(key.value) for key in keys if isinstance(key, ast.Constant)]
-    return []
