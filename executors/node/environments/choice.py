@@ -10,11 +10,11 @@ import os
 import re
 from collections.abc import Iterable
 from configparser import Error, RawConfigParser
-from contextlib import suppress
-from pathlib import Path
+
+from cluster_reconciler.executors.node.environments.installer import text_of
 
 _PIP_SOURCE = r"PIP_((EXTRA_)?INDEX_URL|FIND_LINKS|NO_INDEX)"
-_UV_SOURCE = r"UV_((EXTRA_)?INDEX_URL|(DEFAULT_)?INDEX|FIND_LINKS)"
+UV_SOURCE = r"UV_((EXTRA_)?INDEX_URL|(DEFAULT_)?INDEX|FIND_LINKS)"
 _PIP_RULE = r"PIP_(CONFIG_FILE|CONSTRAINT|PRE|NO_DEPS|\w+_BINARY)"
 _UV_RULE = (
     r"UV_(CONFIG_FILE|CONSTRAINT|OVERRIDE|PRERELEASE|RESOLUTION|EXCLUDE_NEWER|INDEX_STRATEGY"
@@ -24,8 +24,6 @@ _SOURCE_IN_A_FILE = (
     r"(?mi)^\s*(\[\[(tool\.uv\.)?(pip\.)?index\]\]"
     r"|(pip\.)?((extra.)?index(.url)?|find.links|no.index)\s*[=:](?!\s*false))"
 )
-_DEFAULT_IN_A_FILE = r"(?m)^\s*((default|no-index) *= *true|index-url *=)"
-_OF_PROJECT = ["uv.toml", "pyproject.toml"]
 _REFUSED_BY_UV = r"-e\S*|--(editable|config-settings|global-option|all-releases|only-final)"
 _IGNORED_BY_UV = r"--(pre|prefer-binary|require-hashes|trusted-host|use-feature)"
 _PASSED_OR_HARMLESS = (
@@ -71,47 +69,10 @@ def settings_for_pip(flags: str) -> dict[str, str]:
 
 
 def can_uv_follow_pip(flags: str) -> bool:
-    """Return whether `as_for_uv` can pass on all the settings of pip that count."""
+    """Return whether `mirrors.for_uv` can pass on all the settings of pip that count."""
     if configured(flags) == "uv":
         return True
     return all(re.fullmatch(_PASSED_OR_HARMLESS, name) for name in settings_of_pip())
-
-
-def as_for_uv(sources: str, flags: str) -> tuple[str, dict[str, str]]:
-    """Return the lines of a requirements file and the variables with which uv looks where the
-    configured installer would.  `sources` has the options of the user's own files.
-    """
-    of_pip = settings_of_pip()
-    env = dict(os.environ)
-    if "cert" in of_pip:
-        env.setdefault("SSL_CERT_FILE", os.path.expanduser(of_pip["cert"]))
-    if "trusted-host" in of_pip and configured(flags) != "uv":
-        env.setdefault("UV_INSECURE_HOST", " ".join(of_pip["trusted-host"].split()))
-    if configured(flags) != "pip" or _names_a_source(_OF_PROJECT, _DEFAULT_IN_A_FILE):
-        return sources, env
-    env = {name: text for name, text in env.items() if not re.fullmatch(_UV_SOURCE, name)}
-    if not has_own_index():
-        env.setdefault("UV_INDEX_STRATEGY", "unsafe-best-match")  # That is how pip chooses.
-        if _names_a_source(_files_of_uv()):
-            env["UV_CONFIG_FILE"] = os.devnull
-    if "constraint" in of_pip:
-        env.setdefault("UV_BUILD_CONSTRAINT", " ".join(of_pip["constraint"].split()))
-    if of_pip.get("no-index", "").lower() in {"1", "true", "yes", "on"}:
-        sources += "--no-index\n"  # The environment of a lock has no pip that could take over.
-    options = ["find-links"]
-    if not re.search(r"(?m)^ *(-i|--index-url|--no-index)", sources):  # It replaces all others.
-        options += "index-url", "extra-index-url"
-    for option in options:
-        for place in map(os.path.expanduser, of_pip.get(option, "").split()):
-            # uv fails on a missing folder, where pip only warns.
-            if option != "find-links" or "://" in place or os.path.exists(place):
-                sources += f"--{option} {place}\n"
-    return sources, env
-
-
-def has_own_index() -> bool:
-    """Return whether the project in the current folder names a source for uv."""
-    return _names_a_source(_OF_PROJECT)
 
 
 def settings_of_pip() -> dict[str, str]:
@@ -136,10 +97,10 @@ def configured(flags: str) -> str | None:
     """Return the installer that has settings.  The group's outrank the host's; uv wins a tie."""
     of_group = flags.split(",")
     ranks = (
-        (_is_set(_UV_SOURCE, of_group), _is_set(_PIP_SOURCE, of_group)),
+        (_is_set(UV_SOURCE, of_group), _is_set(_PIP_SOURCE, of_group)),
         (_is_set(_UV_RULE, of_group), _is_set(_PIP_RULE, of_group)),
-        (_is_set(_UV_SOURCE, os.environ), _is_set(_PIP_SOURCE, os.environ)),
-        (_names_a_source(_files_of_uv()), _names_a_source(_files_of_pip())),
+        (_is_set(UV_SOURCE, os.environ), _is_set(_PIP_SOURCE, os.environ)),
+        (names_a_source(files_of_uv()), names_a_source(_files_of_pip())),
     )
     for has_uv, has_pip in ranks:
         if has_uv:
@@ -153,13 +114,9 @@ def _is_set(pattern: str, names: Iterable[str]) -> bool:
     return any(re.fullmatch(pattern, name) and os.environ.get(name) for name in names)
 
 
-def _names_a_source(paths: list[str], pattern: str = _SOURCE_IN_A_FILE) -> bool:
-    for path in paths:
-        with suppress(OSError):
-            text = Path(os.path.expanduser(path)).read_text("utf-8", "replace")
-            if re.search(pattern, text):
-                return True
-    return False
+def names_a_source(paths: list[str], pattern: str = _SOURCE_IN_A_FILE) -> bool:
+    """Return whether one of these files of settings says where packages come from."""
+    return any(re.search(pattern, text_of(os.path.expanduser(path))) for path in paths)
 
 
 def _files_of_pip() -> list[str]:
@@ -169,10 +126,12 @@ def _files_of_pip() -> list[str]:
         return []
     of_macos = "~/Library/Application Support/pip/pip.conf"
     of_user, *of_system = _in_xdg_folders("pip/pip.conf")
-    return [named, of_user, of_macos, "~/.pip/pip.conf", "/etc/pip.conf", *reversed(of_system)]
+    own = [named] if os.path.exists(named) else [of_user, of_macos, "~/.pip/pip.conf"]
+    return [*own, "/etc/pip.conf", *reversed(of_system)]
 
 
-def _files_of_uv() -> list[str]:
+def files_of_uv() -> list[str]:
+    """Return the files with uv's settings for the whole host."""
     if named := os.environ.get("UV_CONFIG_FILE"):
         return [named]
     if os.environ.get("UV_NO_CONFIG", "").lower() in {"1", "true"}:

@@ -16,13 +16,12 @@ from pathlib import Path
 from cluster_reconciler.executors.node.environments import tools
 from cluster_reconciler.executors.node.environments.advice import NOT_REACHED
 from cluster_reconciler.executors.node.environments.choice import settings_for_pip
-from cluster_reconciler.executors.node.environments.installer import run
+from cluster_reconciler.executors.node.environments.installer import run, say
 from cluster_reconciler.executors.node.environments.marker import BuildFailed
 from cluster_reconciler.executors.node.environments.once import in_turn
-from cluster_reconciler.executors.node.environments.pip_uv import requested
 from cluster_reconciler.executors.node.environments.progress import LATEST
 from cluster_reconciler.executors.node.environments.sites import has_cuda_driver
-from cluster_reconciler.executors.node.environments.software import CHANNELS_FILE
+from cluster_reconciler.executors.node.environments.software import CHANNELS_FILE, requested_by
 
 _SETTINGS = {
     "CONDA_ALWAYS_YES": "true",  # The `env create` of older releases has no `--yes`.
@@ -62,8 +61,7 @@ def build(folder: str, name: str, flags: str) -> set[str]:
     needs_pip = wanted["pip"] or "pip" in flags
     if needs_pip and "conda:pip" not in names:
         packages = [*packages, "pip"]
-    os.environ.update(_SETTINGS)
-    _create(folder, wanted["channels"], packages)
+    create(folder, wanted["channels"], packages)
     _save_channel_names(folder, wanted["channels"], packages)
     variables = _save_variables(folder, wanted["variables"])
     launcher = _write_launcher(folder)
@@ -72,12 +70,11 @@ def build(folder: str, name: str, flags: str) -> set[str]:
         path = os.pathsep.join([f"{folder}/bin", *os.get_exec_path()])
         os.environ.update({**variables, **os.environ}, CONDA_PREFIX=folder, PATH=path)
         os.environ.update(settings_for_pip(flags))
-        pip = f"{folder}/bin/python", "-m", "pip", "install", "--disable-pip-version-check"
+        pip = f"{folder}/bin/python", "-m", "pip", *tools.INSTALL
         # Without `--src`, the checkout of `-e git+URL` would be removed with the current folder.
-        options = "--no-input", "--no-user", "--src", f"{folder}/src"
-        run(*launcher, *pip, *options, "-r", wanted["pip"])
+        run(*launcher, *pip, "--src", f"{folder}/src", "-r", wanted["pip"])
         files = {file.name: file.read_bytes() for file in Path().iterdir() if file.is_file()}
-        for package in requested(files, wanted["pip"]):
+        for package in requested_by(files, wanted["pip"]):
             names |= {package, f"conda:{package}"}  # Conda may have installed it already.
     return names
 
@@ -108,14 +105,15 @@ def _arguments(installer: str, channels: list[str], packages: list[str]) -> list
         if unset := re.search(r"\$\{(\w+)\}", channel):
             raise BuildFailed(f"a channel needs the variable {unset[1]}; set it in `env`")
     file = Path("conda", "environment.yml").absolute()
-    file.parent.mkdir()
+    file.parent.mkdir(exist_ok=True)
     content = {"channels": channels, "dependencies": packages}
     file.write_text(json.dumps(content, ensure_ascii=False), "utf-8")
     return ["env", "create", "--file", str(file)]
 
 
-def _create(folder: str, channels: list[str], packages: list[str]) -> None:
+def create(folder: str, channels: list[str], packages: list[str]) -> None:
     """Install conda's packages.  Raises BuildFailed."""
+    os.environ.update(_SETTINGS)
     installer, env = tools.provide_conda(channels)
     if {*channels} <= {"nodefaults"} and _lacks_channels(installer, env):
         channels = ["conda-forge", *channels]
@@ -127,7 +125,13 @@ def _create(folder: str, channels: list[str], packages: list[str]) -> None:
         ), _unlisted(folder):
             run(installer, *arguments, "--prefix", folder, error_start=_ERROR, env=env)
     except BuildFailed as error:
-        raise BuildFailed(f"{error}{_remedy(str(error), packages)}") from None
+        is_open = {"nodefaults", "conda-forge"}.isdisjoint(channels)
+        if not (is_open and re.search(_UNSOLVED, str(error)) and _lacks_channels(installer, env)):
+            raise BuildFailed(f"{error}{_remedy(str(error), packages)}") from None
+        # Only now, since another channel could change what the file's own resolve to.
+        say("the file's channels are not enough and the host names none, so conda-forge is added")
+        shutil.rmtree(folder, ignore_errors=True)
+        create(folder, [*channels, "conda-forge"], packages)
     if not os.path.isdir(f"{folder}/conda-meta"):
         raise BuildFailed(f"{installer} has made no environment; check its configuration")
 

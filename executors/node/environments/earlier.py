@@ -10,7 +10,6 @@ from cluster_reconciler.executors.node.environments import (
     choice,
     installer,
     lending,
-    pip_uv,
     software,
 )
 
@@ -29,7 +28,7 @@ def take_over(link: str, packed: str, name: str, lent: dict[str, str], flags: st
                 os.unlink(link)
             return
     with suppress(OSError):  # It is still of use on a disk that is full.
-        requested = pip_uv.requested(files, name)
+        requested = software.requested_by(files, name)
         software.write_report(folder, installer.python_version(folder), requested)
 
 

@@ -3,16 +3,15 @@
     site-packages/~with-the-login.pth   moves the login's PYTHONPATH behind the packages
     bin/uv                              finds uv, and keeps it from syncing the environment
     .uv/builder.py                      this script, with which `bin/uv` brings a missing uv
-    .uv/uv                              a link to the uv that was brought
 
-uv is brought at its first call, so a job that never calls it needs no index.
+uv is brought at its first call, so a job that never calls it needs no index.  It gets pip's
+settings at each call and through a pipe, since they may hold a password.
 """
 
 from __future__ import annotations
 
 import os
 import sys
-from contextlib import suppress
 
 from cluster_reconciler.executors.node.environments.marker import BUILT_FILE, BuildFailed, sites_of
 from cluster_reconciler.executors.node.environments.sites import TOOLS_VARIABLE
@@ -20,7 +19,7 @@ from cluster_reconciler.executors.node.environments.sites import TOOLS_VARIABLE
 # ruff: noqa: PLC0415  # Finding a finished environment must be quick.
 
 ONLY_UV = "only-uv"
-"""The flags with which the builder only calls `link_uv`."""
+"""The flags with which the builder only calls `offer_uv`."""
 _ORDER_FILE = "~with-the-login.pth"
 """Python reads such files in the order of their names, and this one must be the last."""
 # PYTHONPATH itself stays, since the host's other Pythons need it.  A relative entry names the
@@ -39,16 +38,17 @@ find_uv() (
     IFS=:
     set -f
     others=
-    for folder in $PATH ~/.local/bin ~/.cargo/bin {folder}/.uv; do
-        [ -e "$folder/../{built_file}" ] && [ "$folder" != {folder}/.uv ] && continue
+    for folder in $PATH ~/.local/bin ~/.cargo/bin; do
+        [ -e "$folder/../{built_file}" ] && continue
         [ -f "$folder/uv" ] && [ -x "$folder/uv" ] && printf %s "$folder/uv" && return
         others=$others:$folder
     done
     python=$(command -v {python} || command -v python3)
     unset PYTHONNOUSERSITE VIRTUAL_ENV
-    PATH=${{others#:}} {bring} </dev/null >&2 && printf %s {folder}/.uv/uv
+    PATH=${{others#:}} {bring} "$@" </dev/null 3>&1 >&2
 )
-_uv=$(find_uv) || exit 127
+_uv=$(find_uv "$@") || exit 127
+case $_uv in _uv=*) eval "$_uv" ;; esac
 for _word; do
     case $_word in
     run | pip) break ;;
@@ -83,16 +83,25 @@ def fit(folder: str, *, is_shared: bool) -> None:
         sys.stderr.write(f"{effect}: {error}\n")
 
 
-def link_uv(link: str) -> None:
-    """Bring uv and make `link` lead to it, or else exit with the reason."""
-    from cluster_reconciler.executors.node.environments.tools import provide_uv
+def offer_uv(arguments: tuple[str, ...]) -> None:
+    """Bring uv, and tell `bin/uv` its path and variables, or else exit with the reason."""
+    from shlex import quote
 
+    from cluster_reconciler.executors.node.environments import installer, mirrors, tools
+
+    options = " ".join(arguments)
+    for path in filter(os.path.isfile, (word.rpartition("=")[2] for word in arguments)):
+        if "pip" in arguments and path.endswith((".txt", ".in")):  # Other verbs ignore its index.
+            options += f"\n{installer.text_of(path)}"
+        elif path.endswith(".py") and "tool.uv.index" in installer.text_of(path):
+            options += " --index "
     try:
-        uv = provide_uv()
-        with suppress(FileExistsError):
-            os.symlink(uv, link)
+        uv = tools.provide_uv()
+        env = mirrors.for_uv(uv, tools.home(), "", options)
     except (BuildFailed, OSError) as error:
         sys.exit(f"{error}\nuv could not be installed; install it there, or call `python` directly")
+    exports = (f"export {name}={quote(text)}" for name, text in env.items() - os.environ.items())
+    os.write(3, os.fsencode("\n".join([f"_uv={quote(uv)}", *exports])))
 
 
 def _lacks_uv(folder: str) -> bool:
@@ -108,7 +117,7 @@ def _write_uv(folder: str, *, is_shared: bool) -> None:
     from shlex import join, quote
 
     builder = f"{folder}/.uv/builder.py"
-    arguments = join([builder, "", "", "", "", f"{folder}/.uv/uv", ONLY_UV])
+    arguments = join([builder, "", "", "", "", "", ONLY_UV])
     script = _UV.format(
         folder=quote(folder),
         built_file=BUILT_FILE,

@@ -12,13 +12,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from cluster_reconciler.executors.node.environments import advice, choice, installer, tools
+from cluster_reconciler.executors.node.environments import advice, choice, installer, mirrors, tools
 from cluster_reconciler.executors.node.environments.marker import BuildFailed
 from cluster_reconciler.executors.node.environments.sites import CONDA_SUFFIXES
 
 _SOURCES = "sources-of-install.txt"
 _SOURCE_LINE = r"(?m)^ *(?:-i|-f|--(?:extra-)?index-url|--find-links|--no-index|--trusted-host).*\n"
-_OF_PIP = "install", "--disable-pip-version-check", "--no-input", "--no-user"
 
 
 class Frontend(NamedTuple):
@@ -82,13 +81,15 @@ def _pip(environment: str, sources: str, flags: str) -> Frontend | None:
     if not pip:
         return None
     program = [str(pip)] if pip.is_symlink() else ["-m", "pip"]
-    words = [f"{environment}/bin/python", *program, *_OF_PIP]
+    words = [f"{environment}/bin/python", *program, *tools.INSTALL]
     env = {**os.environ, **choice.settings_for_pip(flags), "PIP_REQUIRE_VIRTUALENV": "0"}
     return _activated(environment, sources, Frontend(words, env, is_uv=False))
 
 
 def _uv(environment: str, sources: str, flags: str, uv: str) -> Frontend:
-    sources, env = choice.as_for_uv(sources, flags)
+    env = mirrors.for_uv(uv, tools.home(), flags, sources)
+    for link in filter(None, env.get("UV_FIND_LINKS", "").split(",")):
+        sources += f"--find-links {link}\n"  # uv 0.4.0 would ignore the variable.
     words = [uv, "pip", "install", "--python", f"{environment}/bin/python"]
     return _activated(environment, sources, Frontend(words, env, is_uv=True))
 

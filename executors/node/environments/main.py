@@ -54,7 +54,7 @@ def main(
     """
     os.environ.setdefault(TOOLS_VARIABLE, os.path.join(home, "tools"))
     if flags == fittings.ONLY_UV:
-        fittings.link_uv(result)
+        fittings.offer_uv(hidden)
         return
     lent = installed() if "lends" in flags else {}
     if not FRAMEWORKS.intersection(lent):

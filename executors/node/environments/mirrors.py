@@ -25,18 +25,61 @@ _CONDA_FOLDERS = (
     "~/.conda",
 )
 _YES = "1", "true", "yes", "on"
+_DEFAULT_IN_A_FILE = r"(?m)^\s*((default|no-index) *= *true|index-url *=)"
 
 
-def for_uv(folder: Path) -> dict[str, str]:
-    """Return the variables that give uv pip's proxy and certificates, which `folder` gets."""
+def for_uv(uv: str, folder: Path, flags: str, options: str = "") -> dict[str, str]:
+    """Return all variables with which `uv` looks where pip would, unless it has its own settings.
+
+    `folder` is that of our installers.  `options` is a text with the user's own options.
+    """
     pip = choice.settings_of_pip()
-    variables = {
-        "UV_INSECURE_HOST": " ".join(pip.get("trusted-host", "").split()),
-        "SSL_CLIENT_CERT": os.path.expanduser(pip.get("client-cert", "")),
-        "HTTP_PROXY": pip.get("proxy", ""),
-        "HTTPS_PROXY": pip.get("proxy", ""),
+    configured = choice.configured(flags)
+    is_ours = folder in Path(uv).parents
+    env = dict(os.environ)
+    if is_ours or "cert" in pip:
+        env.update(_certificates(folder, pip.get("cert", "")))
+    if is_ours and not os.path.isdir(os.path.expanduser("~/.local/share/uv/python")):
+        env.setdefault("UV_PYTHON_INSTALL_DIR", str(folder / "python"))
+    if is_ours or configured != "uv":
+        connection = {
+            "UV_INSECURE_HOST": " ".join(pip.get("trusted-host", "").split()),
+            "SSL_CLIENT_CERT": os.path.expanduser(pip.get("client-cert", "")),
+            "HTTP_PROXY": pip.get("proxy", ""),
+            "HTTPS_PROXY": pip.get("proxy", ""),
+        }
+        env.update(_not_yet_set(connection))
+    above = Path.cwd(), *Path.cwd().parents
+    project = [f"{place}/{name}" for place in above for name in ("uv.toml", "pyproject.toml")]
+    if configured != "pip" or choice.names_a_source(project, _DEFAULT_IN_A_FILE):
+        return env
+    env = {name: text for name, text in env.items() if not re.fullmatch(choice.UV_SOURCE, name)}
+    sources = _sources(pip, folder, options)
+    if choice.names_a_source(project) or re.search(r"--index[\s=]", options):
+        sources.pop("UV_INDEX_STRATEGY", None)  # Who names an index for uv counts on its priority.
+    elif choice.names_a_source(choice.files_of_uv()):
+        env["UV_CONFIG_FILE"] = os.devnull
+    return {**{name: text for name, text in sources.items() if text}, **env}
+
+
+def _sources(pip: dict[str, str], folder: Path, options: str) -> dict[str, str]:
+    """Return pip's sources in uv's older variables, which rank below a project's indexes."""
+    links = map(os.path.expanduser, pip.get("find-links", "").split())
+    sources = {
+        # A missing folder is a warning for pip, and an error for uv.
+        "UV_FIND_LINKS": ",".join(link for link in links if "://" in link or os.path.exists(link)),
+        "UV_BUILD_CONSTRAINT": " ".join(pip.get("constraint", "").split()),
     }
-    return {**_not_yet_set(variables), **_certificates(folder, pip.get("cert", ""))}
+    if pip.get("no-index", "").lower() in _YES:
+        (folder / "no-index").mkdir(exist_ok=True)  # uv has no variable for that option.
+        return {**sources, "UV_INDEX_URL": (folder.absolute() / "no-index").as_uri()}
+    if not re.search(r"(?m)^ *(-i|--index-url|--no-index)", options):  # It replaces all others.
+        sources["UV_INDEX_URL"] = pip.get("index-url", "").strip()
+        sources["UV_EXTRA_INDEX_URL"] = " ".join(pip.get("extra-index-url", "").split())
+    if sources.get("UV_EXTRA_INDEX_URL") or re.search(r"(?m)^ *--extra-index-url", options):
+        # As pip does.  uv would prefer the extra index, which may be the public one.
+        sources["UV_INDEX_STRATEGY"] = "unsafe-best-match"
+    return sources
 
 
 def for_micromamba(folder: Path, root: Path) -> dict[str, str]:
@@ -78,29 +121,6 @@ def conda_forge(channels: list[str]) -> str:
 def _not_yet_set(variables: dict[str, str]) -> dict[str, str]:
     present = {name.upper() for name, value in os.environ.items() if value}
     return {name: text for name, text in variables.items() if text and name.upper() not in present}
-
-
-def sources_for_uv(folder: Path, flags: str) -> dict[str, str]:
-    """Return the variables that lead uv to pip's sources, unless it has some of its own."""
-    if choice.configured(flags) != "pip" or choice.has_own_index():
-        return {}
-    return _not_yet_set(_as_variables(choice.settings_of_pip(), folder))
-
-
-def _as_variables(pip: dict[str, str], folder: Path) -> dict[str, str]:
-    links = map(os.path.expanduser, pip.get("find-links", "").split())
-    # A missing folder is a warning for pip, and an error for uv.
-    usable = (link for link in links if "://" in link or os.path.exists(link))
-    sources = {"UV_FIND_LINKS": ",".join(usable)}
-    if pip.get("no-index", "").lower() in _YES:
-        empty = folder.absolute() / "no-index"  # uv has no variable for that option.
-        empty.mkdir(exist_ok=True)
-        return {**sources, "UV_DEFAULT_INDEX": empty.as_uri()}
-    sources["UV_DEFAULT_INDEX"] = pip.get("index-url", "").strip()
-    if others := pip.get("extra-index-url", "").split():
-        sources["UV_EXTRA_INDEX_URL"] = " ".join(others)
-        sources["UV_INDEX_STRATEGY"] = "unsafe-best-match"  # That is how pip chooses.
-    return sources
 
 
 def _certificates(folder: Path, *named: str) -> dict[str, str]:

@@ -12,18 +12,20 @@ from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 
-from cluster_reconciler.executors.node.environments import advice, choice, installer, mirrors
+from cluster_reconciler.executors.node.environments import (
+    advice,
+    choice,
+    frontend,
+    installer,
+    mirrors,
+    pythons,
+    tools,
+)
 from cluster_reconciler.executors.node.environments.lending import install_and_lend
 from cluster_reconciler.executors.node.environments.marker import BuildFailed
-from cluster_reconciler.executors.node.environments.software import normalised
-from cluster_reconciler.executors.node.environments.tools import (
-    NO_INSTALLER,
-    find_uv,
-    home,
-    provide_uv,
-)
 
 NO_PIP = "the environment of `requirements` has no pip; add pip or the package to that file"
+_MAKES_EDITABLE_WHEELS = 21, 3
 
 
 def build(folder: str, name: str, lent: dict[str, str], flags: str, syncs: list[list[str]]) -> None:
@@ -33,9 +35,9 @@ def build(folder: str, name: str, lent: dict[str, str], flags: str, syncs: list[
     """
     os.environ["VIRTUAL_ENV"] = os.environ["UV_PROJECT_ENVIRONMENT"] = folder
     python = f"{folder}/bin/python"
-    uv = find_uv()
+    uv = tools.find_uv()
     if name == "pyproject.toml":
-        _install_project(folder, provide_uv(), lent, flags, syncs)
+        _install_project(folder, tools.provide_uv(), lent, flags, syncs)
     else:
         _install_file(folder, name, uv, lent, flags)
     if "pip" in flags and not os.path.exists(f"{folder}/bin/pip"):
@@ -53,7 +55,7 @@ def _install_project(
         _run(uv, "venv", "--no-project", "--python", sys.executable, folder)
     else:
         lent = {}
-        _run(uv, "venv", folder)  # It finds or downloads the Python that the project asks for.
+        pythons.make_for_project(uv, folder)
 
     def install(usable: dict[str, str]) -> None:
         for options in syncs:
@@ -65,12 +67,11 @@ def _install_project(
 def _sync(uv: str, python: str, options: list[str], flags: str) -> None:
     """Install from the lock's URLs, or if they are out of reach, the same files from a mirror."""
     options = ["--python", python, "--no-install-project", *options]
-    mirrored = {**os.environ, **mirrors.sources_for_uv(home(), flags)}
+    mirrored = mirrors.for_uv(uv, tools.home(), flags)
     try:
-        _run(uv, "sync", *options, env=None if uv == find_uv() else mirrored)
+        _run(uv, "sync", *options, env=None if uv == tools.find_uv() else mirrored)
     except BuildFailed as error:
-        has_mirror = mirrored != os.environ or choice.configured(flags) == "uv"
-        if not has_mirror or advice.NOT_REACHED not in str(error):
+        if not choice.configured(flags) or advice.NOT_REACHED not in str(error):
             raise
         installer.say("the URLs of the lock were not reached, so the host's index is tried")
         chosen = (
@@ -90,7 +91,13 @@ def _install_file(folder: str, name: str, uv: str | None, lent: dict[str, str], 
         install = _make_with_uv(folder, uv, files)
     else:
         try:
-            install = make_with_pip(folder, uv)
+            pip = make_with_pip(folder, uv)
+            if "install" in flags.split(",") and tools.version_of(pip) < _MAKES_EDITABLE_WHEELS:
+                with suppress(BuildFailed):  # The old one may do, if the index has no other.
+                    frontend.for_packages(folder, name, flags).run("--force-reinstall", "pip")
+                    shutil.rmtree(f"{folder}/.pip", ignore_errors=True)
+                    pip = [f"{folder}/bin/python", "-m", "pip"]
+            install = [*pip, *tools.INSTALL]
         except BuildFailed:
             # A file that names its own source cannot get a public package by mistake.
             if not uv or lent or not choice.has_option(files, "--no-index|--index-url|-i"):
@@ -104,28 +111,6 @@ def _install_file(folder: str, name: str, uv: str | None, lent: dict[str, str], 
 
 def _run(*words: str, env: dict[str, str] | None = None) -> None:
     installer.run(*words, advise=advice.on_python_or_network, env=env)
-
-
-def requested(files: dict[str, bytes], name: str) -> set[str]:
-    """Return the packages that the file `name` and those that it includes ask for."""
-    if name == "pyproject.toml":
-        lock = files.get("uv.lock", b"").decode().split("[[package]]")
-        own = "".join(one for one in lock if re.search(r'(?m)^source = \{ \w+ = "\." \}', one))
-        return set(re.findall(r'\{ name = "([^"]+)"', own))
-    names = set()
-    paths = [name]
-    for path in paths:
-        for line in files.get(path, b"").decode().splitlines():
-            if included := re.match(r"\s*(?:-r|--requirement)[\s=]*\./(\S+)", line):
-                if included[1] not in paths:
-                    paths.append(included[1])
-            elif package := (
-                re.match(r"\s*(\w[\w.-]*)(?:$|[\s\[(<>=!~;@])", line)
-                or re.search(r"[#&]egg=([\w.-]+)", line)
-                or re.search(r"/([\w.-]+?)-\d[^/\s]*\.(?:whl|tar\.gz|zip)", line)
-            ):
-                names.add(normalised(package[1]))
-    return names
 
 
 def _cover_pip(folder: str, uv: str | None) -> None:
@@ -156,9 +141,8 @@ def _keeps_this_python(uv: str, lent: dict[str, str], options: list[str]) -> boo
         return False
     trial = uv, "sync", "--dry-run", "--frozen", "--no-install-project", "--python", sys.executable
     _, *skipped = _sync_options(lent)  # The lock may have no wheel of a lent package for this host.
-    done = subprocess.run(
-        [*trial, *skipped, *options], stdin=subprocess.DEVNULL, capture_output=True, check=False
-    )
+    words = *trial, *skipped, *options
+    done = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, check=False)
     return done.returncode == 0
 
 
@@ -170,24 +154,23 @@ def _make_with_uv(folder: str, uv: str, files: dict[str, bytes]) -> list[str]:
 
 
 def make_with_pip(folder: str, uv: str | None = None) -> list[str]:
-    """Make an empty environment, and return the command that installs into it."""
-    install = "install", "--disable-pip-version-check", "--no-input", "--no-user"
+    """Make an empty environment, and return the words that start its pip."""
     if find_spec("ensurepip"):
         _run(sys.executable, "-m", "venv", folder)
-        return [f"{folder}/bin/python", "-m", "pip", *install]
+        return [f"{folder}/bin/python", "-m", "pip"]
     pip = find_spec("pip")
     if not (pip and pip.origin):
         if not uv:
-            raise BuildFailed(NO_INSTALLER.format(sys.executable))
+            raise BuildFailed(tools.NO_INSTALLER.format(sys.executable))
         seed = uv, "venv", "--seed", "--no-project", "--python", sys.executable, folder
         installer.run(*seed, advise=lambda _: "; this build needs pip, so install python3-venv")
-        return [f"{folder}/bin/python", "-m", "pip", *install]
+        return [f"{folder}/bin/python", "-m", "pip"]
     _run(sys.executable, "-m", "venv", "--without-pip", folder)  # Debian without python3-venv.
     # The pip of Ubuntu 22.04 has no `--python`.  Through a link, pip sees none of its neighbours.
     link = f"{folder}/.pip/pip"
     os.mkdir(os.path.dirname(link))
     os.symlink(os.path.dirname(pip.origin), link)
-    return [f"{folder}/bin/python", link, *install]
+    return [f"{folder}/bin/python", link]
 
 
 def _sync_options(lent: dict[str, str]) -> list[str]:

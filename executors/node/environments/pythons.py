@@ -1,4 +1,4 @@
-"""Continues the build in another Python, if the packages of `install` rule this one out."""
+"""Gets the Python that a project asks for: the host's, one from uv, or one from conda-forge."""
 
 from __future__ import annotations
 
@@ -8,10 +8,11 @@ import re
 import subprocess
 import sys
 
-from cluster_reconciler.executors.node.environments import installer
-from cluster_reconciler.executors.node.environments.advice import OTHER_PYTHON
-from cluster_reconciler.executors.node.environments.marker import BuildFailed
-from cluster_reconciler.executors.node.environments.tools import provide_uv
+from cluster_reconciler.executors.node.environments import installer, mirrors, tools
+from cluster_reconciler.executors.node.environments.advice import OTHER_PYTHON, on_python_or_network
+from cluster_reconciler.executors.node.environments.marker import BuildFailed, is_complete
+from cluster_reconciler.executors.node.environments.once import build_once
+from cluster_reconciler.executors.node.environments.progress import LATEST
 
 _RANGE = r"""(?m)^[^#\n]*\b(?:requires-python|python_requires) *= *["']?([<>=!~][<>=!~\d.*, ]+)"""
 _RANGE_OF_POETRY = r'(?m)^\[tool\.poetry\.dependencies\]\n(?:(?!\[).*\n)*?python = "([<>^][^|"]*)"'
@@ -45,8 +46,7 @@ def switch_if_unfit(build_files: list[str], *, is_chosen: bool) -> None:
     try:
         python = _provide(wanted)
     except BuildFailed:
-        remedy = f"{OTHER_PYTHON}, or get one through a conda file in `requirements`"
-        raise BuildFailed(f"{cause}, and uv could not find or download one{remedy}") from None
+        raise BuildFailed(f"{cause}, and none could be downloaded{OTHER_PYTHON}") from None
     installer.say(f"{cause}, so {python} is used")
     words = [*sys.argv]
     words[_FLAGS_AT] += ",chosen"
@@ -68,20 +68,76 @@ def fits(version: tuple[int, ...], wanted: str) -> bool:
     return True
 
 
+def make_for_project(uv: str, folder: str) -> None:
+    """Make an empty environment for the lock in the current folder.  Raises BuildFailed."""
+    try:
+        installer.run(uv, "venv", folder, advise=on_python_or_network, env=_variables(uv))
+    except BuildFailed as error:
+        ranges = re.findall(_RANGE, installer.text_of("uv.lock"))
+        pins = re.findall(r"(?m)^[a-z@-]*(3\.[\d.]*\d)", installer.text_of(".python-version"))
+        ranges += (f"=={pin}.*" for pin in pins[:1])
+        _bring_instead(_oldest(",".join(ranges)), error)
+        installer.run(uv, "venv", folder, advise=on_python_or_network, env=_variables(uv))
+
+
 def _provide(wanted: str) -> str:
-    uv = provide_uv()
+    uv = tools.provide_uv()
     request = f">=3.8,{wanted}"  # The builder needs that itself.
     if found := _find(uv, request):
         return found
-    # The oldest that fits is the likeliest to have wheels of the project's pins.
-    minors = (f"3.{minor}" for minor in range(8, 30) if fits((3, minor, 99), wanted))
-    env = {**os.environ, "UV_PYTHON_INSTALL_BIN": "0"}
-    installer.run(uv, "python", "install", next(minors, request), env=env)
+    try:
+        installer.run(uv, "python", "install", _oldest(wanted) or request, env=_variables(uv))
+    except BuildFailed as error:
+        _bring_instead(_oldest(wanted), error)
     if found := _find(uv, request):
         return found
     raise BuildFailed
 
 
+def _oldest(wanted: str) -> str:
+    """Return the oldest series that fits, or "".  It is the likeliest to have wheels of pins."""
+    for minor in range(8, 30):
+        if fits((3, minor, 99), wanted):
+            return f"3.{minor}"
+        if patches := [patch for patch in range(99) if fits((3, minor, patch), wanted)]:
+            return f"3.{minor}.{patches[-1]}"
+    return ""
+
+
+def _bring_instead(version: str, of_uv: BuildFailed) -> None:
+    """Install the Python that uv could not download, unless its settings forbid that."""
+    from cluster_reconciler.executors.node.environments import conda  # noqa: PLC0415  # It is rare.
+
+    is_missing = re.search(r"cpython-|No (interpreter|download) found", str(of_uv))
+    if not version or not is_missing or re.search(r"\b(never|manual|offline)\b", str(of_uv)):
+        raise of_uv
+    mask = LATEST.mask
+
+    def build(folder: str) -> None:
+        LATEST.mask = mask
+        installer.say(f"uv could not download Python {version}, so it is taken from conda-forge")
+        try:
+            with installer.among_files("", "", f"{folder}.files"):
+                conda.create(folder, [mirrors.conda_forge([]), "nodefaults"], [f"python={version}"])
+        except BuildFailed as error:
+            cause = f"neither uv nor conda-forge has delivered Python {version}: {mask(str(error))}"
+            raise BuildFailed(cause + OTHER_PYTHON) from None
+
+    link = tools.path_of(f"python-{version}")
+    link.parent.mkdir(exist_ok=True)
+    build_once(str(link), build, [])
+
+
+def _variables(uv: str) -> dict[str, str]:
+    """Return the variables with which uv also finds our Pythons from conda-forge."""
+    links = filter(os.path.islink, sorted(tools.path_of("").glob("python-*")))
+    ours = (f"{link.resolve()}/bin" for link in links if is_complete(str(link)))
+    env = os.environ if uv == tools.find_uv() else mirrors.for_uv(uv, tools.home(), "")
+    path = os.pathsep.join([*os.get_exec_path(), *ours])
+    return {**env, "PATH": path, "UV_PYTHON_INSTALL_BIN": "0"}
+
+
 def _find(uv: str, request: str) -> str:
     words = uv, "python", "find", "--system", "--no-project", request
-    return subprocess.run(words, capture_output=True, text=True, check=False).stdout.strip()
+    done = subprocess.run(words, env=_variables(uv), capture_output=True, text=True, check=False)
+    return done.stdout.strip()

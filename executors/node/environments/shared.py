@@ -75,7 +75,7 @@ def _install_files(
     if name.endswith(CONDA_SUFFIXES):
         return conda.build(folder, name, flags)
     pip_uv.build(folder, name, lent, flags, workspace.syncs)
-    return pip_uv.requested(installer.files_here(), name)
+    return software.requested_by(installer.files_here(), name)
 
 
 def _add_missing(folder: str, order: layer.Order, needs: frozenset[Need]) -> None:

@@ -155,3 +155,25 @@ def _text(path: str) -> str:
     with suppress(OSError), open(path, encoding="utf-8", errors="replace") as file:
         return file.read()
     return ""
+
+
+def requested_by(files: dict[str, bytes], name: str) -> set[str]:
+    """Return the packages that the file `name` and those that it includes ask for."""
+    if name == "pyproject.toml":
+        lock = files.get("uv.lock", b"").decode().split("[[package]]")
+        own = "".join(one for one in lock if re.search(r'(?m)^source = \{ \w+ = "\." \}', one))
+        return set(re.findall(r'\{ name = "([^"]+)"', own))
+    names = set()
+    paths = [name]
+    for path in paths:
+        for line in files.get(path, b"").decode().splitlines():
+            if included := re.match(r"\s*(?:-r|--requirement)[\s=]*\./(\S+)", line):
+                if included[1] not in paths:
+                    paths.append(included[1])
+            elif package := (
+                re.match(r"\s*(\w[\w.-]*)(?:$|[\s\[(<>=!~;@])", line)
+                or re.search(r"[#&]egg=([\w.-]+)", line)
+                or re.search(r"/([\w.-]+?)-\d[^/\s]*\.(?:whl|tar\.gz|zip)", line)
+            ):
+                names.add(normalised(package[1]))
+    return names

@@ -23,7 +23,7 @@ from cluster_reconciler.executors.node.environments.once import in_turn
 from cluster_reconciler.executors.node.environments.sites import TOOLS_VARIABLE, libc
 
 NO_INSTALLER = "{} has no pip and the machine no uv; install uv or python3-venv there"
-INSTALL = "install", "--disable-pip-version-check", "--no-input", "--no-user", "--no-compile"
+INSTALL = "install", "--disable-pip-version-check", "--no-input", "--no-user"
 USUAL_PLACES = "~/.local", "~/miniforge3", "~/miniconda3", "~/anaconda3", "/opt/conda"
 """The installations of conda that the PATH of a login without a terminal often lacks."""
 _FURTHER_PLACES = "~", "~/opt", "/opt", "/usr/local"
@@ -70,17 +70,8 @@ def find_uv() -> str | None:
 
 
 def provide_uv() -> str:
-    """Return the path of the host's uv, or else of ours.  Raises BuildFailed.
-
-    Nobody has configured ours, so this process then gets pip's proxy and certificates for it.
-    """
-    if of_host := find_uv():
-        return of_host
-    uv = _bring("uv", lambda draft: _install_wheel("uv", draft) / "bin/uv")
-    os.environ.update(mirrors.for_uv(home()))
-    if not os.path.isdir(os.path.expanduser("~/.local/share/uv/python")):
-        os.environ.setdefault("UV_PYTHON_INSTALL_DIR", str(home() / "python"))
-    return uv
+    """Return the path of the host's uv, or else of ours.  Raises BuildFailed."""
+    return find_uv() or _bring("uv", lambda draft: _install_wheel("uv", draft) / "bin/uv")
 
 
 def find_conda() -> str | None:
@@ -194,18 +185,22 @@ def python_with_pip(draft: Path, env: dict[str, str]) -> str:
     return f"{draft}/venv/bin/python"
 
 
+def version_of(pip: list[str], env: dict[str, str] | None = None) -> tuple[int, ...]:
+    """Return the first two numbers in the version of the pip that these words start."""
+    said = subprocess.run([*pip, "--version"], env=env, capture_output=True, check=False).stdout
+    return tuple(map(int, re.findall(rb"\d+", said)[:2]))
+
+
 def _install_command(draft: Path, env: dict[str, str]) -> list[str]:
     """Return the words that install a wheel, and add the variables that they need to `env`."""
     if not find_spec("pip") and not find_spec("ensurepip"):
         if not (uv := find_uv()):
             raise BuildFailed(NO_INSTALLER.format(sys.executable))
-        env.update(mirrors.for_uv(draft), **mirrors.sources_for_uv(draft, ""))
+        env.update(mirrors.for_uv(uv, home(), ""))
         return [uv, "pip", "install", "--python", sys.executable]
     python = python_with_pip(draft, env)
     pip = [python, "-m", "pip"]
-    said = subprocess.run([*pip, "--version"], env=env, capture_output=True, check=False).stdout
-    version = tuple(map(int, re.findall(rb"\d+", said)[:2]))
-    if version < _KNOWS_CURRENT_WHEELS:
+    if version_of(pip, env) < _KNOWS_CURRENT_WHEELS:
         installer.run(*pip, *INSTALL, "--target", f"{draft}/newer", "pip", env=env)
         pip = [python, f"{draft}/newer/pip"]
-    return [*pip, *INSTALL]
+    return [*pip, *INSTALL, "--no-compile"]

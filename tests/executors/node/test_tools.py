@@ -18,10 +18,13 @@ import pytest
 
 from cluster_reconciler.executors import requirements
 from cluster_reconciler.executors.node.environments import mirrors, tools
+from cluster_reconciler.executors.node.environments.sites import libc
 from cluster_reconciler.executors.node.keeper.python_environment import prepare_build
+from cluster_reconciler.executors.node.machine import activated
 from cluster_reconciler.executors.providers.common.node_spec import _add_environment
 from cluster_reconciler.messages.lifecycle import Lifecycle
 from tests.kits.conda_channel import micromamba, publish, write_environment
+from tests.kits.layer_host import LayerHost, offer_quick_backend
 from tests.kits.node_python import node_python
 from tests.kits.waiting import until
 from tests.kits.wheels import UV, wheel
@@ -104,6 +107,11 @@ def lock_tiny(host, closed):
         f'wheels = [{{ url = "{url}/{file.name}", hash = "sha256:{digest}" }}]\n'
     )
     host.env["UV_HTTP_RETRIES"] = "0"
+
+
+def real_network():
+    endings = "_PROXY", "_CA_BUNDLE", "_CERT_FILE", "_INDEX_URL"
+    return {name: text for name, text in os.environ.items() if name.upper().endswith(endings)}
 
 
 def output_of(process, code=0):
@@ -219,8 +227,7 @@ def test_a_python_with_only_venv_gets_uv_again_after_a_purge_and_keeps_pip_for_i
 def test_a_host_without_conda_builds_a_file_without_channels_and_then_from_its_mirror(host):
     # given the real indexes
     host.settings.write_text("")
-    endings = "_PROXY", "_CA_BUNDLE", "_CERT_FILE", "_INDEX_URL"
-    host.env |= {name: text for name, text in os.environ.items() if name.upper().endswith(endings)}
+    host.env |= real_network()
     (host.folder / "environment.yml").write_text("dependencies: [tzdata]")
 
     assert "has no micromamba" in output_of(host.start("environment.yml"))
@@ -277,3 +284,125 @@ def test_the_mirror_of_conda_forge_is_read_from_condarc(home, text):
     (home / ".condarc").write_text(text.replace("URL", "https://mirror.example/a"))
 
     assert mirrors.conda_forge(["conda-forge"]) == "https://mirror.example/a/conda-forge"
+
+
+def job_says(host, line):
+    """Run a shell's line in the environment of a lock, and return its last line."""
+    output_of(host.start())
+    host.env = activated(host.env, str(host.environment()), ())
+    return output_of(host.run("sh", "-c", line)).splitlines()[-1]
+
+
+@pytest.fixture
+def closed_url():
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        yield f"http://127.0.0.1:{closed.getsockname()[1]}"
+
+
+@pytest.fixture
+def walled(host, closed_url):
+    """A host that has our uv, and reaches only its own index and one with a namesake of `tiny`."""
+    ours = host.tools / f"{os.uname().machine}-{libc()}/uv".replace(" ", "")
+    ours.parent.mkdir(parents=True)
+    ours.symlink_to(UV)
+    wheel(host.folder / "public/tiny", "tiny", "9")
+    host.env |= {"HTTPS_PROXY": closed_url, "NO_PROXY": "127.0.0.1", "UV_HTTP_RETRIES": "0"}
+    return host
+
+
+@pytest.mark.parametrize(
+    ("settings", "options"),
+    [
+        ("index-url = URL/index", ""),
+        ("index-url = URL/index\nextra-index-url = URL/older", ""),
+        ("index-url = URL/public\nno-index = yes\nfind-links = index/tiny", ""),
+        ("index-url = URL/index", "--with-requirements private.txt"),
+        ("index-url = URL/public\nextra-index-url = URL/public", "--index URL/index"),
+    ],
+)
+def test_a_jobs_uv_takes_the_private_package_from_a_trusted_host(walled, settings, options):
+    wheel(walled.folder / "older/tiny", "tiny", "0.1")
+    (walled.folder / "private.txt").write_text(f"-i {walled.url}/index")
+    settings = f"[global]\ntrusted-host = 127.0.0.1\n{settings}"
+    walled.settings.write_text(settings.replace("URL", walled.url))
+
+    said = job_says(walled, f"uv run --with tiny {options} tiny".replace("URL", walled.url))
+
+    assert said == "tiny 1.0"
+
+
+def test_a_jobs_uv_sync_gets_the_locked_version_from_the_mirror_and_stores_no_password(walled):
+    walled.settings.write_text(walled.settings.read_text().replace("//", "//me:hunter22@"))
+    with socket.socket() as closed:
+        lock_tiny(walled, closed)
+        wheel(walled.folder / "index/tiny", "tiny", "2.0")
+
+        assert job_says(walled, "uv sync && .venv/bin/tiny") == "tiny 1.0"
+
+    assert output_of(walled.run("grep", "-rl", "hunter22", walled.folder)) == f"{walled.settings}\n"
+
+
+def test_the_index_in_a_jobs_file_replaces_that_of_pip(walled):
+    walled.env["PIP_INDEX_URL"] = f"{walled.url}/public"
+    (walled.folder / "r.txt").write_text(f"-i {walled.url}/index\ntiny")
+
+    assert job_says(walled, "uv pip install --target here -r r.txt") == " + tiny==1.0"
+
+
+def test_a_projects_own_index_outranks_those_of_pip(walled):
+    walled.env |= dict.fromkeys(["PIP_INDEX_URL", "PIP_EXTRA_INDEX_URL"], f"{walled.url}/public")
+    wheel(walled.folder / "public/other", "other")
+    (walled.folder / "uv.toml").write_text(f'[[index]]\nurl = "{walled.url}/index"')
+
+    assert job_says(walled, "cd node; uv run --with tiny,other tiny") == "tiny 1.0"
+
+
+@pytest.mark.parametrize(
+    ("more", "wanted", "condarc", "version"),
+    [
+        ("", "greet", "", "1.0"),
+        ("", "greet>1", "", "2.0"),
+        (", nodefaults", "greet>1", "", None),
+        ("", "greet>1", "channels: [channel]", None),
+    ],
+)
+def test_conda_forge_supplies_only_what_is_missing_on_a_host_without_channels(
+    walled, more, wanted, condarc, version
+):
+    publish(walled.folder, "2.0")
+    (walled.folder / "channel").rename(walled.folder / "conda-forge")
+    publish(walled.folder, "1.0")
+    walled.env["MAMBA_EXE"] = micromamba()
+    (walled.home / ".condarc").write_text(f"channel_alias: file://{walled.folder}\n{condarc}")
+    (walled.folder / "e.yml").write_text(f"channels: [channel{more}]\ndependencies: [{wanted}]")
+
+    said = output_of(walled.start("e.yml"), code=0 if version else 1)
+
+    if version:
+        assert (walled.environment() / f"conda-meta/greet-{version}-h0.json").exists()
+    else:
+        assert "Could not solve" in said
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("first", ["install", "lock", "pin"])
+def test_a_python_that_uv_cannot_download_comes_once_from_conda_forge(tmp_path, closed_url, first):
+    # given a host with pip, the real indexes, and neither uv nor conda
+    env = {**real_network(), "UV_PYTHON_INSTALL_MIRROR": closed_url, "UV_HTTP_RETRIES": "0"}
+    host = LayerHost(tmp_path, {**env, "PIP_FIND_LINKS": f"{tmp_path}/quick"}, node_python())
+    (tmp_path / "image/bin/uv").unlink()
+    offer_quick_backend(tmp_path)
+    host.package(toml=PROJECT.replace(">=3.8", "==3.10.*"), name="mine")
+    lock = {"pyproject.toml": PROJECT, "uv.lock": LOCK, "uv.toml": "no-index = true"}
+    lock["uv.toml"] += f'\nfind-links = ["{tmp_path}/quick"]'
+    ways = {
+        "install": {"r.txt": "--no-index"},
+        "lock": {name: text.replace(">=3.8", "==3.10.*") for name, text in lock.items()},
+        "pin": {**lock, ".python-version": "3.10\n"},
+    }
+
+    tasks = [host.build(files=files) for files in (ways.pop(first), *ways.values())]
+
+    assert all(task.says("python -V").startswith("Python 3.10.") for task in tasks)
+    assert [closed_url in task.log for task in tasks] == [True, False, False]
