@@ -386,6 +386,7 @@ def test_conda_forge_supplies_only_what_is_missing_on_a_host_without_channels(
 
 
 @pytest.mark.proof
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("first", ["install", "lock", "pin"])
 def test_a_python_that_uv_cannot_download_comes_once_from_conda_forge(tmp_path, closed_url, first):
     # given a host with pip, the real indexes, and neither uv nor conda
@@ -406,3 +407,25 @@ def test_a_python_that_uv_cannot_download_comes_once_from_conda_forge(tmp_path, 
 
     assert all(task.says("python -V").startswith("Python 3.10.") for task in tasks)
     assert [closed_url in task.log for task in tasks] == [True, False, False]
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("old", ["uv==0.4.0", "uv==0.6.0", "pip==19.2.3", "pip==20.0.2"])
+def test_install_works_with_an_old_installer_and_a_wheel_with_a_new_tag(tmp_path, old):
+    env = {"PIP_FIND_LINKS": f"{tmp_path}/quick", "PIP_CONFIG_FILE": os.devnull}
+    env |= {"PIP_INDEX_URL": (tmp_path / "quick").as_uri()}
+    host = LayerHost(tmp_path, env, node_python())
+    (tmp_path / "image/bin/uv").unlink()
+    subprocess.run([UV, "pip", "install", "--python", tmp_path / "image", old], check=True)
+    if old.startswith("pip"):  # Without ensurepip, an environment gets the host's pip.
+        (host.site / "debian.pth").write_text("import sys; sys.modules['ensurepip'] = None\n")
+    offer_quick_backend(tmp_path)
+    offer_uv(tmp_path / "of-uv")
+    bundled = Path(node_python()).parent.parent.glob("lib/*/ensurepip/_bundled/pip-*")
+    for file in (*bundled, *tmp_path.glob("of-uv/*")):
+        shutil.copy(file, tmp_path / "quick")
+    plain = wheel(tmp_path / "quick", "lab_only_tagged")
+    plain.rename(str(plain).replace("-any.", f"-manylinux_2_17_{os.uname().machine}."))
+    host.package(["lab_only_tagged"])
+
+    assert host.build().says("lab; lab_only_tagged") == "new\nlab_only_tagged 1.0"
