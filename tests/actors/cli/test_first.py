@@ -52,6 +52,7 @@ def test_a_job_from_init_takes_a_matrix_and_expands_its_variables_except_in_code
     capsys, typed, command
 ):
     main(["init", "--job", "--", *shlex.split(typed)])
+    capsys.readouterr()  # Until there is a matrix, the variable gets a notice.
     file = Path("cluster.toml")
 
     file.write_text(file.read_text() + 'matrix.sample = ["a", "b"]\n')
