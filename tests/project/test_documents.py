@@ -111,6 +111,7 @@ def test_complete_shape_files_in_the_docs_are_valid(document, tmp_path):
             (tmp_path / "cluster.toml").write_text(text)
             for name in ("requirements.txt", "pyproject.toml", "uv.lock"):
                 (tmp_path / name).touch()
+            (tmp_path / "setup.py").write_text("from setuptools import setup; setup()")
             for group in groups:  # The page's commands make these.
                 for source in group.get("inputs", {}).values():
                     (tmp_path / source).mkdir(parents=True, exist_ok=True)

@@ -23,6 +23,7 @@ _USUAL_FILES = PROJECT, "environment.yml", "environment.yaml", "requirements.txt
 _FOLDER_OF_LISTS = (
     r"(?i)(conda[_-]?)?env(ironment)?s?|conda|requirements|reqs|deps|binder|docker|setup|install"
 )
+_KEY_OF_CONDA = r"(?m)^dependencies *:"
 _FOLDER_OF_PACKAGES = r"env|libs?|packages|submodules|third[_-]?party|external"
 _PLAIN_NAME = (
     r"(?i)((requirements?|reqs|env|environment|conda|pip|base|core|common|main|runtime)[_.-]?)+"
@@ -115,7 +116,7 @@ def _lists_packages(folder: Path, name: str) -> bool:
     if name in _USUAL_FILES:
         return os.path.isfile(path)
     if name.endswith(CONDA_SUFFIXES):
-        return bool(re.search(r"(?m)^dependencies *:", text_of(path)))
+        return bool(re.search(_KEY_OF_CONDA, text_of(path)))
     return bool(re.search(r"(?i)(requirement|\breqs).*\.txt$", name)) and os.path.isfile(path)
 
 
