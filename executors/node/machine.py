@@ -32,7 +32,11 @@ PACKAGE_PATHS = "PYTHONPATH", *_R_PATHS
 _FIRST_R_LIBS = "_RECONCILER_R_LIBS"
 _HOST_PYTHONPATH = "_RECONCILER_HOST_PYTHONPATH"
 _OWN_PYTHONPATH = "_RECONCILER_OWN_PYTHONPATH"
-"""An environment's Python sorts its path by these two; see `environments/fittings.py`."""
+NAMED_PYTHONPATH = "_RECONCILER_NAMED_PYTHONPATH"
+"""An environment's Python sorts its path by these three; see `environments/fittings.py`."""
+SYNCED_FILE = "uv-synced"
+_UV_SYNCED = "_RECONCILER_UV_SYNCED"
+"""Names the file that lists the projects which the node has synced; see `uv_script.py`."""
 _POSIX_SHELLS = {"sh", "ash", "bash", "dash", "ksh", "zsh"}
 LEASE_VARIABLE = "CLUSTER_RECONCILER_LEASE"
 """The environment variable that marks all processes of a node.  Its value is the node's folder."""
@@ -126,6 +130,8 @@ def activated(
     if os.path.isdir(library := f"{environment}/lib/R/library"):  # R itself looks there last.
         active[_FIRST_R_LIBS] = _search_path(*map(chosen.get, _R_PATHS), library)
         active["R_LIBS"] = _search_path(active[_FIRST_R_LIBS], env.get("R_LIBS"))
+    if folder := env.get(LEASE_VARIABLE):
+        active[_UV_SYNCED] = os.path.join(folder, SYNCED_FILE)
     if layer:
         active[LAYER_VARIABLE] = layer
     active["PATH"] = ":".join([_programs_of(active), *os.get_exec_path(env)])
@@ -157,7 +163,7 @@ def path_prelude(shell: list[str], active: dict[str, str]) -> str:
         return ""
     from shlex import quote  # noqa: PLC0415
 
-    names = _prefix_variable(active), LAYER_VARIABLE, _OWN_PYTHONPATH
+    names = _prefix_variable(active), LAYER_VARIABLE, _OWN_PYTHONPATH, NAMED_PYTHONPATH, _UV_SYNCED
     exports = [f"{name}={quote(active[name])}" for name in names if name in active]
     exports.append(f'{_HOST_PYTHONPATH}="${{PYTHONPATH-}}"')
     prelude = f"export {' '.join(exports)}; "

@@ -70,6 +70,7 @@ def test_packages_come_from_the_group_then_from_the_environment_then_from_the_ho
         wrapped=f'{job}shell = "env -i HOME={user.folder} PIP_CONFIG_FILE=/dev/null sh -l"',
         own=f'{job}shell = "bash -l"\nenv.PYTHONPATH = "{user.folder}/own"',
         inline=f'command = "PYTHONPATH=~/own:$PYTHONPATH {REPORT}"',
+        named=f'command = "PYTHONPATH=$HOME/login {REPORT}"',
         local=f'{job}provider = "process"\ninherit_env = true',
     )
 
@@ -81,6 +82,7 @@ def test_packages_come_from_the_group_then_from_the_environment_then_from_the_ho
         "wrapped": "1.0 profile",
         "own": "own profile",
         "inline": "own login",
+        "named": "login login",
         "local": "1.0 login",
     }
 
@@ -98,10 +100,10 @@ def test_uv_sync_and_uv_run_work_and_leave_the_shared_environment_alone(user):
     # given a project that does not need `tiny`, so that a sync would remove it
     (user.folder / "code/pyproject.toml").write_text(PROJECT)
     (user.folder / "code/job.sh").write_text(
-        "export UV_OFFLINE=1\nuv sync\n.venv/bin/python -V\nuv -q sync --active\n"
-        f"UV_PROJECT_ENVIRONMENT=$VIRTUAL_ENV uv sync\n~/.local/bin/uv sync\nuv run {REPORT}\n"
+        'uv run python -c "import sys; print(sys.prefix)" | grep /.venv$\n'
+        f"uv sync --offline\n~/.local/bin/uv sync --offline\n{REPORT}\n"
     )
-    write(user, w='command = "sh -e job.sh"')
+    write(user, w='setup = "uv sync --offline"\ncommand = "sh -e job.sh"')
 
     user("up")
 
@@ -115,11 +117,16 @@ def test_a_host_without_uv_needs_an_index_only_for_a_job_that_calls_it(user):
         f'env.PIP_NO_INDEX = "1"\nenv.PIP_FIND_LINKS = "{user.folder}/index"\n'
         f'env.CLUSTER_RECONCILER_PYTHON = "{node_python()}"\n'
     )
-    write(user, plain=f'{keys}command = "{REPORT}"', uv=f'{keys}command = "uv run {REPORT}"')
-    assert "uv could not be installed" in " ".join(user("up", JOBS_FAILED).split())
-    assert seen(user)["plain"] == "1.0 login"
+    (user.folder / "code/job.sh").write_text(
+        f"if command -v uv; then uvx --version && uv run {REPORT}; else echo none >seen; fi"
+    )
+    write(user, plain=f'{keys}command = "{REPORT}"', uv=f'{keys}command = "sh job.sh"')
+    said = user("up --logs")
+    assert re.findall(r"(\w+)-0 *\| the machine has no uv", said) == ["uv"]
+    assert seen(user) == {"plain": "1.0 login", "uv": "none"}
 
-    # when the index gets uv
+    # when the index gets uv, and the pause is over
+    os.utime(next(user.folder.glob("far/**/.uv/failed")), (0, 0))
     with zipfile.ZipFile(wheel(user.folder / "made", "uv")) as made:
         (user.folder / "index").mkdir()
         with zipfile.ZipFile(user.folder / "index/uv-1.0-py3-none-any.whl", "w") as offered:

@@ -1,25 +1,34 @@
 """Adds the files that activation counts on to an environment, also to one of an earlier release.
 
     site-packages/~with-the-login.pth   moves the login's PYTHONPATH behind the packages
-    bin/uv                              finds uv, and keeps it from syncing the environment
-    .uv/builder.py                      this script, with which `bin/uv` brings a missing uv
+    bin/uv, bin/uvx                     see `uv_script.py`; they exist only if there is a uv
+    .uv/uv                              a link to that uv
+    .uv/builder.py                      this script, if that uv is ours
 
-uv is brought at its first call, so a job that never calls it needs no index.  It gets pip's
-settings at each call and through a pipe, since they may hold a password.
+Our uv gets pip's settings at each call and through a pipe, since they may hold a password.
 """
 
 from __future__ import annotations
 
 import os
 import sys
+import time
+from contextlib import suppress
 
+from cluster_reconciler.executors.node.environments import uv_script
 from cluster_reconciler.executors.node.environments.marker import BUILT_FILE, BuildFailed, sites_of
-from cluster_reconciler.executors.node.environments.sites import TOOLS_VARIABLE
+from cluster_reconciler.executors.node.environments.sites import (
+    TOOLS_VARIABLE,
+    tool_path,
+    uv_folders,
+)
 
 # ruff: noqa: PLC0415  # Finding a finished environment must be quick.
 
-ONLY_UV = "only-uv"
-"""The flags with which the builder only calls `offer_uv`."""
+UV_SETTINGS = "uv-settings"
+"""The flags with which the builder only calls `tell_settings`."""
+_RETRY_S = 600
+"""The pause after uv could not be had, so that not every task waits for an index out of reach."""
 _ORDER_FILE = "~with-the-login.pth"
 """Python reads such files in the order of their names, and this one must be the last."""
 # PYTHONPATH itself stays, since the host's other Pythons need it.  A relative entry names the
@@ -27,64 +36,57 @@ _ORDER_FILE = "~with-the-login.pth"
 _ORDER = """\
 import os, sys
 def folders(variable):
-    entries = os.environ.get(variable, "").split(":")
+    text = os.path.expandvars(os.environ.get(variable, ""))
+    entries = map(os.path.expanduser, text.split(":"))
     return {os.path.abspath(entry) for entry in entries if os.path.isabs(entry)}
 last = folders("_RECONCILER_HOST_PYTHONPATH") - folders("_RECONCILER_OWN_PYTHONPATH")
+last -= folders("_RECONCILER_NAMED_PYTHONPATH")
 sys.path.sort(key=lambda entry: entry in last and not entry.startswith(sys.prefix + "/"))
 """
-_UV = """\
+_HEAD = """\
 #!/bin/sh
-find_uv() (
-    IFS=:
-    set -f
-    others=
-    for folder in $PATH ~/.local/bin ~/.cargo/bin; do
-        [ -e "$folder/../{built_file}" ] && continue
-        [ -f "$folder/uv" ] && [ -x "$folder/uv" ] && printf %s "$folder/uv" && return
-        others=$others:$folder
-    done
-    python=$(command -v {python} || command -v python3)
-    unset PYTHONNOUSERSITE VIRTUAL_ENV
-    PATH=${{others#:}} {bring} "$@" </dev/null 3>&1 >&2
+_environment={folder} _built_file={built_file}
+settings() (
+    {settings}
 )
-_uv=$(find_uv "$@") || exit 127
-case $_uv in _uv=*) eval "$_uv" ;; esac
-for _word; do
-    case $_word in
-    run | pip) break ;;
-    sync | add | remove | version | lock | export | tree | venv | build | tool)
-        case $UV_PYTHON in any | python) unset UV_PYTHON ;; esac
-        if {is_shared}; then
-            [ "$VIRTUAL_ENV" -ef {folder} ] && unset VIRTUAL_ENV
-            [ "$UV_PROJECT_ENVIRONMENT" -ef {folder} ] && unset UV_PROJECT_ENVIRONMENT
-        fi
-        break ;;
-    esac
-done
-# uv before 0.11.8 does not know this variable.
-case "$UV_NO_PROJECT $* " in
-*" --no-project "*) ;;
-"1 run "*) shift; set -- run --no-project "$@" ;;
-esac
-exec "$_uv" "$@"
 """
+_SETTINGS = """unset PYTHONNOUSERSITE VIRTUAL_ENV
+    python=$(command -v {python} || command -v python3)
+    {tools} "$python" -E {arguments} "$@" </dev/null 3>&1 >&2"""
 
 
-def fit(folder: str, *, is_shared: bool) -> None:
+def fit(folder: str) -> None:
     """Write those of the files that the environment in `folder` lacks."""
     try:
         for site in sites_of(folder):
             if not os.path.exists(f"{site}/{_ORDER_FILE}"):
                 _write(f"{site}/{_ORDER_FILE}", f"import sys; exec({_ORDER!r}, {{}})\n")
-        if _lacks_uv(folder):
-            _write_uv(folder, is_shared=is_shared)
+        _fit_uv(folder)
     except OSError as error:  # It is still of use on a disk that is full.
         effect = "uv may be missing, and the login's PYTHONPATH may hide the environment's packages"
         sys.stderr.write(f"{effect}: {error}\n")
 
 
-def offer_uv(arguments: tuple[str, ...]) -> None:
-    """Bring uv, and tell `bin/uv` its path and variables, or else exit with the reason."""
+def bring_uv(folder: str) -> None:
+    """Give the environment a uv if one can be had.  The job may well do without."""
+    from cluster_reconciler.executors.node.environments import installer, tools
+
+    failed = f"{folder}/.uv/failed"
+    if os.path.exists(failed) and time.time() - os.path.getmtime(failed) < _RETRY_S:
+        installer.say(f"uv could not be installed a moment ago; to try again now, remove {failed}")
+    else:
+        os.environ.setdefault("PIP_RETRIES", "1")
+        try:
+            tools.provide_uv()
+        except (BuildFailed, OSError) as error:
+            installer.say(str(error))
+            with suppress(OSError):
+                _write(failed, "")
+    fit(folder)
+
+
+def tell_settings(arguments: tuple[str, ...]) -> None:
+    """Tell `bin/uv` the variables with which our uv follows pip's settings."""
     from shlex import quote
 
     from cluster_reconciler.executors.node.environments import installer, mirrors, tools
@@ -95,39 +97,49 @@ def offer_uv(arguments: tuple[str, ...]) -> None:
             options += f"\n{installer.text_of(path)}"
         elif path.endswith(".py") and "tool.uv.index" in installer.text_of(path):
             options += " --index "
-    try:
-        uv = tools.provide_uv()
-        env = mirrors.for_uv(uv, tools.home(), "", options)
-    except (BuildFailed, OSError) as error:
-        sys.exit(f"{error}\nuv could not be installed; install it there, or call `python` directly")
+    env = mirrors.for_uv(str(tools.path_of("uv")), tools.home(), "", options)
     exports = (f"export {name}={quote(text)}" for name, text in env.items() - os.environ.items())
-    os.write(3, os.fsencode("\n".join([f"_uv={quote(uv)}", *exports])))
+    os.write(3, os.fsencode("\n".join(exports)))
 
 
-def _lacks_uv(folder: str) -> bool:
-    if not os.path.exists(f"{folder}/bin/uv"):
-        return True
-    if os.path.exists(f"{folder}/.uv/builder.py"):
-        return False
-    with open(f"{folder}/bin/uv", "rb") as program:
-        return program.read(2) == b"#!"  # Otherwise uv is one of the environment's packages.
+def _fit_uv(folder: str) -> None:
+    script = f"{folder}/bin/uv"
+    link = f"{folder}/.uv/uv"
+    if os.path.exists(script):
+        with open(script, "rb") as file:
+            is_a_package = file.read(9) != b"#!/bin/sh"
+        if is_a_package or os.path.exists(link):
+            return
+    places = (place for place in uv_folders() if not os.path.exists(f"{place}/../{BUILT_FILE}"))
+    for uv in (*(f"{place}/uv" for place in places), tool_path("uv")):
+        if os.path.isfile(uv) and os.access(uv, os.X_OK):
+            _write_uv(folder, uv)
+            return
+    if os.path.islink(link):  # Its uv is gone.
+        for path in script, f"{script}x", link:
+            os.unlink(path)
 
 
-def _write_uv(folder: str, *, is_shared: bool) -> None:
+def _write_uv(folder: str, uv: str) -> None:
     from shlex import join, quote
 
-    builder = f"{folder}/.uv/builder.py"
-    arguments = join([builder, "", "", "", "", "", ONLY_UV])
-    script = _UV.format(
-        folder=quote(folder),
-        built_file=BUILT_FILE,
-        python=quote(sys.executable),
-        bring=f'{TOOLS_VARIABLE}={quote(os.environ[TOOLS_VARIABLE])} "$python" -E {arguments}',
-        is_shared="true" if is_shared else "false",
-    )
-    _write(f"{folder}/bin/uv", script, 0o755)
-    with open(sys.argv[0], encoding="utf-8") as own:
-        _write(builder, own.read())
+    os.makedirs(f"{folder}/.uv", exist_ok=True)
+    settings = ":"
+    if uv == tool_path("uv"):
+        builder = f"{folder}/.uv/builder.py"
+        with open(sys.argv[0], encoding="utf-8") as own:
+            _write(builder, own.read())
+        settings = _SETTINGS.format(
+            python=quote(sys.executable),
+            tools=f"{TOOLS_VARIABLE}={quote(os.environ[TOOLS_VARIABLE])}",
+            arguments=join([builder, "", "", "", "", "", UV_SETTINGS]),
+        )
+    draft = f"{folder}/.uv/{os.urandom(4).hex()}"
+    os.symlink(os.path.abspath(uv), draft)
+    os.replace(draft, f"{folder}/.uv/uv")
+    head = _HEAD.format(folder=quote(folder), built_file=BUILT_FILE, settings=settings)
+    _write(f"{folder}/bin/uvx", uv_script.UVX, 0o755)
+    _write(f"{folder}/bin/uv", head + uv_script.UV, 0o755)
 
 
 def _write(path: str, text: str, mode: int = 0o644) -> None:

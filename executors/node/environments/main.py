@@ -50,11 +50,16 @@ def main(
     With "conda", the keeper can activate a conda environment.  Flags in capitals name the settings
     of pip and uv that come from the group's `env`.  With "install", the packages that
     `install.json` lists go into `layer`; both are beside `result`.  See `own.py`.  With "again", no
-    setup may follow, so an environment with a pip of its own is kept.
+    setup may follow, so an environment with a pip of its own is kept.  With "bring-uv", the
+    environment that `result` names only gets uv.
     """
     os.environ.setdefault(TOOLS_VARIABLE, os.path.join(home, "tools"))
-    if flags == fittings.ONLY_UV:
-        fittings.offer_uv(hidden)
+    if flags == fittings.UV_SETTINGS:
+        fittings.tell_settings(hidden)
+        return
+    if "bring-uv" in flags:
+        with open(result, "rb") as found:
+            fittings.bring_uv(os.fsdecode(found.read()))
         return
     lent = installed() if "lends" in flags else {}
     if not FRAMEWORKS.intersection(lent):
@@ -86,7 +91,7 @@ def main(
                 folder = own.provide(link, order, secrets)
         else:
             folder = _provide(link, packed, name, lent, flags, secrets)
-        fittings.fit(folder, is_shared="pip" not in flags)
+        fittings.fit(folder)
         with open(result, "wb") as file:
             file.write(os.fsencode(folder))
     except (BuildFailed, OSError) as error:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import site
+import sys
 
 TOOLS_VARIABLE = "CLUSTER_RECONCILER_TOOLS"
 """Names the folder of the installers that we bring.  A keeper sets it for a private environment."""
@@ -14,6 +15,17 @@ FRAMEWORKS = {"torch", "jax", "tensorflow"}
 """A remote machine's Python that has one of these lends the environment all its packages.  They
 take gigabytes, and were chosen to fit the machine's GPUs.
 """
+
+
+def uv_folders() -> list[str]:
+    """Return where the host's uv may be.  ssh's PATH lacks the usual places."""
+    return [*os.get_exec_path(), *map(os.path.expanduser, ("~/.local/bin", "~/.cargo/bin"))]
+
+
+def tool_path(name: str) -> str:
+    """Return where our program `name` for this host is, or would be."""
+    system = f"{os.uname().machine}-{libc() or sys.platform}".replace(" ", "")
+    return os.path.join(os.environ[TOOLS_VARIABLE], system, name)
 
 
 def has_cuda_driver() -> bool:

@@ -20,7 +20,11 @@ from pathlib import Path
 from cluster_reconciler.executors.node.environments import choice, installer, mirrors
 from cluster_reconciler.executors.node.environments.marker import BuildFailed
 from cluster_reconciler.executors.node.environments.once import in_turn
-from cluster_reconciler.executors.node.environments.sites import TOOLS_VARIABLE, libc
+from cluster_reconciler.executors.node.environments.sites import (
+    TOOLS_VARIABLE,
+    tool_path,
+    uv_folders,
+)
 
 NO_INSTALLER = "{} has no pip and the machine no uv; install uv or python3-venv there"
 INSTALL = "install", "--disable-pip-version-check", "--no-input", "--no-user"
@@ -65,8 +69,7 @@ _SETTINGS = {
 
 def find_uv() -> str | None:
     """Return the path of the host's own uv.  Ours never counts, so it changes no choice."""
-    usual = map(os.path.expanduser, ("~/.local/bin", "~/.cargo/bin"))  # ssh's PATH lacks them.
-    return shutil.which("uv", path=os.pathsep.join([*os.get_exec_path(), *usual]))
+    return shutil.which("uv", path=os.pathsep.join(uv_folders()))
 
 
 def provide_uv() -> str:
@@ -110,8 +113,7 @@ def provide_conda(channels: list[str]) -> tuple[str, dict[str, str]]:
 
 def path_of(name: str) -> Path:
     """Return where our program `name` for this host is, or would be."""
-    system = f"{os.uname().machine}-{libc() or sys.platform}".replace(" ", "")
-    return Path(os.environ[TOOLS_VARIABLE], system, name)
+    return Path(tool_path(name))
 
 
 def home() -> Path:

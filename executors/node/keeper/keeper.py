@@ -35,9 +35,11 @@ from cluster_reconciler.executors.node.keeper.pod import PodLog
 from cluster_reconciler.executors.node.keeper.presence import OF_KEEPER
 from cluster_reconciler.executors.node.keeper.python_environment import (
     activate,
+    code_of,
     forget,
     inherit,
     is_at_hand,
+    lacks_uv,
     prepare_build,
     recording_layer,
     remove_build,
@@ -280,7 +282,10 @@ class Keeper:
         if not is_at_hand(spec):
             with recording_layer(spec) if self._installs else nullcontext():
                 self._build_environment(spec["environment"]["seconds"])
-        activate(self._shell, spec)
+        code = code_of(spec, self._shell.directory)
+        if lacks_uv(spec, code):
+            self._build_environment(spec["environment"]["seconds"], only_uv=True)
+        activate(self._shell, spec, code)
         if spec["environment"].get("is_private") and (spec.get("is_setup") or "setup" in spec):
             expect_changes(spec["folder"])
 
@@ -288,9 +293,9 @@ class Keeper:
         has_file = "environment" in self._spec and bool(self._spec["environment"]["name"])
         return not_built(code, error, has_requirements=has_file, has_install=self._installs)
 
-    def _build_environment(self, seconds: float) -> None:
+    def _build_environment(self, seconds: float, *, only_uv: bool = False) -> None:
         try:
-            build = self._run(prepare_build(self._spec), self._logs.source)
+            build = self._run(prepare_build(self._spec, only_uv=only_uv), self._logs.source)
             self._build = build
             self._enter("verifying")
             while not build.has_ended() and build.ran() < seconds:
@@ -305,7 +310,7 @@ class Keeper:
         build.drain()
         if build.code != 0:
             raise Over("check", self._not_built(build.code, build.last_error()))
-        self._build_took = build.ran()
+        self._build_took += build.ran()
         if self._spec["verify"]:  # They send no state, so they would show as part of the build.
             self.attachment.send_state()
 

@@ -16,10 +16,17 @@ from cluster_reconciler.executors.node.keeper.command import (
 )
 from cluster_reconciler.executors.node.keeper.layer_record import LayerRecord
 from cluster_reconciler.executors.node.keeper.logs import encoded, write_atomically
+from cluster_reconciler.executors.node.keeper.mentions import (
+    calls_uv,
+    named_python_path,
+    with_scripts,
+)
 from cluster_reconciler.executors.node.keeper.presence import TASK_PREFIX
 from cluster_reconciler.executors.node.machine import (
     ENVIRONMENT_FILE,
     LAYER_FOLDER,
+    NAMED_PYTHONPATH,
+    SYNCED_FILE,
     activated,
     environment_of,
     launcher_of,
@@ -80,6 +87,8 @@ def inherit(spec: Spec) -> None:
         return
     if of_machine := environment_of(machine):
         write_atomically(os.path.join(folder, ENVIRONMENT_FILE), os.fsencode(of_machine))
+    if by_setup := read_file(os.path.join(machine, SYNCED_FILE)):
+        write_atomically(os.path.join(folder, SYNCED_FILE), by_setup)
     if "install" in spec["environment"]:
         with suppress(FileExistsError):
             os.symlink(f"../{LAYER_FOLDER}", os.path.join(folder, LAYER_FOLDER))
@@ -112,7 +121,21 @@ def is_at_hand(spec: Spec) -> bool:
     return has_old_key and spec["environment"].get("is_private", False)
 
 
-def prepare_build(spec: Spec) -> str:
+def code_of(spec: Spec, directory: str) -> str:
+    """Return the text of the node's commands, and of the scripts that they name."""
+    lines = [spec["command"], *spec["verify"]]
+    if "setup" in spec:
+        lines.append(spec["setup"]["command"])
+    return with_scripts("\n".join(lines), directory)
+
+
+def lacks_uv(spec: Spec, code: str) -> bool:
+    """Return whether `code` calls uv, and the node's environment has none."""
+    found = environment_of(spec["folder"])
+    return bool(found) and not os.path.exists(f"{found}/bin/uv") and calls_uv(code)
+
+
+def prepare_build(spec: Spec, *, only_uv: bool = False) -> str:
     """Write the files of the build to the node's folder, and return its command line.
 
     Raises OSError.
@@ -122,7 +145,7 @@ def prepare_build(spec: Spec) -> str:
     program, files = os.path.join(folder, _PROGRAM), os.path.join(folder, _FILES)
     write_atomically(program, wanted["program"].encode())
     write_atomically(files, wanted["files"].encode())
-    flags = "conda,"
+    flags = "conda,bring-uv," if only_uv else "conda,"
     if "install" in wanted:
         folder = _machine_of(folder)  # What one task installs serves the next.
         write_atomically(os.path.join(folder, _INSTALL), encoded(wanted["install"]))
@@ -177,10 +200,11 @@ def remove_build(folder: str) -> None:
             os.unlink(os.path.join(folder, name))
 
 
-def activate(shell: Shell, spec: Spec) -> None:
+def activate(shell: Shell, spec: Spec, code: str) -> None:
     """Put the node's environment first on the PATH of all later commands."""
     environment = environment_of(spec["folder"])
     shell.env = activated(shell.env, environment, spec["env"], layer_of(spec["folder"]))
+    shell.env[NAMED_PYTHONPATH] = named_python_path(code)
     shell.launcher = launcher_of(environment)
     shell.prelude = path_prelude(shell.program, shell.env) if environment else ""
     shell.shared_environment = "" if spec["environment"].get("is_private") else environment

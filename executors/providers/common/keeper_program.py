@@ -36,6 +36,7 @@ MODULES = (
     "keeper.damage",
     "keeper.command",
     "keeper.layer_record",
+    "keeper.mentions",
     "keeper.python_environment",
     "environments.software",
     "keeper.used_software",

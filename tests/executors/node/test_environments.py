@@ -360,6 +360,60 @@ def test_uv_run_uses_the_environment_with_a_uv_that_lacks_the_variable_for_that(
     assert done.stdout == f"{built}\ntiny 1.0\n", done.stderr
 
 
+def job_in_project(host, line):
+    """Run a line where the environment has `tiny` 1.0, and a project's extra has 2.0."""
+    built = host.build("tiny")
+    host.offer("public", "tiny", "2.0")
+    extra = 'optional-dependencies.x = ["tiny==2.0"]'
+    (host.folder / "pyproject.toml").write_text(PROJECT.format([]) + extra)
+    env = {**host.env, "CLUSTER_RECONCILER_LEASE": f"{host.folder}/node", "UV_NO_CACHE": "1"}
+    done = host.run(line, activated(env, str(built), ()))
+    assert done.returncode == 0, done.stderr
+    return done.stdout.split()[1::2]
+
+
+@pytest.mark.parametrize(
+    ("before", "of_uv_run", "of_environment"),
+    [
+        ("uv sync --extra x", "2.0", "1.0"),
+        ("uv add tiny; cd node", "2.0", "1.0"),
+        ("(cd /; uv --directory ~ sync --extra x)", "2.0", "1.0"),
+        ("export UV_PROJECT_ENVIRONMENT=apart; uv sync --extra x", "2.0", "1.0"),
+        ("uv sync --extra x --active", "2.0", "2.0"),
+        ("UV_PROJECT_ENVIRONMENT=$VIRTUAL_ENV uv sync --extra x", "2.0", "2.0"),
+        ("uv sync --extra x; rm node/uv-synced; uv sync --dry-run; uv sync --absent", "1.0", "1.0"),
+        ("cp pyproject.toml node; uv sync --project=node --extra x", "1.0", "1.0"),
+    ],
+)
+def test_uv_run_follows_only_the_nodes_own_sync(host, before, of_uv_run, of_environment):
+    assert job_in_project(host, f"{before}; uv run tiny && tiny") == [of_uv_run, of_environment]
+
+
+def test_uv_sync_takes_the_hosts_python_although_the_project_prefers_another(host):
+    (host.folder / "plain").mkdir()
+    (host.folder / "plain/python").symlink_to(Path(sys.executable).resolve())
+    line = "PATH=$PATH:~/plain; echo 3.99 >.python-version; uv sync --extra x && uv run tiny"
+
+    assert job_in_project(host, line) == ["2.0"]
+
+
+def test_uv_works_behind_a_shim_that_calls_the_first_other_uv_on_the_path(host):
+    (host.folder / "shims").mkdir()
+    (host.folder / "shims/uv").write_text('#!/bin/sh\nexec "$VIRTUAL_ENV/bin/uv" "$@"\n')
+    (host.folder / "shims/uv").chmod(0o755)
+    line = "PATH=~/shims:$PATH; timeout 20 uv sync --extra x && timeout 20 uv run uv run tiny"
+
+    assert job_in_project(host, line) == ["2.0"]
+
+
+def test_an_environment_loses_its_uv_with_the_host(host):
+    built = host.build("tiny")
+    (host.folder / "image/bin/uv").unlink()
+
+    assert host.build("tiny") == built
+    assert not [*built.glob("bin/uv*")]
+
+
 def test_an_environment_of_an_earlier_release_outranks_the_login_without_a_new_build(host):
     # given an environment of release 0.7.0, and a login with another `tiny`
     module = "cluster_reconciler.executors.providers.common.keeper_program"
