@@ -399,7 +399,9 @@ def test_uv_sync_takes_the_hosts_python_although_the_project_prefers_another(hos
 
 def test_uv_works_behind_a_shim_that_calls_the_first_other_uv_on_the_path(host):
     (host.folder / "shims").mkdir()
-    (host.folder / "shims/uv").write_text('#!/bin/sh\nexec "$VIRTUAL_ENV/bin/uv" "$@"\n')
+    (host.folder / "shims/uv").write_text(
+        '#!/bin/sh\nexec "$(PATH=${PATH#*/shims:} command -v uv)" "$@"\n'
+    )
     (host.folder / "shims/uv").chmod(0o755)
     line = "PATH=~/shims:$PATH; timeout 20 uv sync --extra x && timeout 20 uv run uv run tiny"
 
