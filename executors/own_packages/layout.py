@@ -41,7 +41,10 @@ def is_package(folder: Path) -> bool:
     if backend.startswith("poetry"):
         return "packages" in poetry or _has_module(folder, name or str(poetry.get("name")))
     if backend.startswith("hatchling"):
-        return bool(table_in(project, "tool", "hatch", "build")) or _has_module(folder, name)
+        if table_in(project, "tool", "hatch", "build") or _has_module(folder, name):
+            return True
+        module = normal_name(name).replace("-", "_")
+        return module.isidentifier() and len([*folder.glob(f"[!.]*/{module}/__init__.py")]) == 1
     if not backend.startswith("setuptools"):
         return True
     if name or _setup_script(folder) or "name" in setup_section(folder, "metadata"):

@@ -16,6 +16,7 @@ from cluster_reconciler.actors.cli.usage import PROGRAM
 from cluster_reconciler.actors.control import PROJECT_FILE
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs
 from cluster_reconciler.actors.control.run_dir.folder import run_folders
+from cluster_reconciler.actors.shapes.checks.requirements import EXPORT_POETRY
 from cluster_reconciler.actors.shapes.shape_file import Loading, load
 from cluster_reconciler.actors.shapes.syntax.command_words import expandable, is_code
 from cluster_reconciler.executors.kinds.paths import HOME
@@ -52,7 +53,7 @@ def init(options: Options, output: Output) -> int:
     choices = _choices(options, found) if options.hosts else _offers(found)
     output.inform_escaped(*choices, *_alternatives(found), *_fate_of_files(options), *obstacles)
     for caution in loading.cautions:
-        if caution.path.endswith(".command"):
+        if caution.path.endswith((".command", ".install")):
             output.inform_escaped(str(caution))
     return DONE
 
@@ -116,6 +117,8 @@ def _alternatives(found: Discovery) -> Iterator[str]:
         cause = "found no file for `requirements` and no package for `install`"
         yield f"{cause}, so the command gets only the programs that its machine has"
     yield from (_problem_of(name, found) for name in found.problems if name != found.requirements)
+    if found.has_poetry_lock and found.needs_install:
+        yield f"poetry.lock is not read; for its versions, {EXPORT_POETRY} in `requirements`"
     if found.other_files:
         instead = " instead" if found.requirements else ""
         yield f"`requirements` may name {some(found.other_files, _NAMED_MAX)}{instead}"

@@ -56,6 +56,7 @@ class Discovery(Struct, frozen=True, kw_only=True):
     """The folders that the chosen file installs itself, as with `-e .`."""
     extras: tuple[str, ...]
     inner_packages: tuple[str, ...]
+    has_poetry_lock: bool
 
 
 def discover(folder: Path) -> Discovery:
@@ -89,6 +90,7 @@ def discover(folder: Path) -> Discovery:
         installed_by_file=entries,
         extras=tuple(extras_of(folder)) if takes_extras else (),
         inner_packages=tuple(name for name in _inner_packages(folder) if name not in installed),
+        has_poetry_lock=os.path.isfile(folder / "poetry.lock"),
     )
 
 

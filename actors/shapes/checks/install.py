@@ -68,7 +68,11 @@ def judge_install(
         else:
             document.caution(key_path, f"{cause}; {remedy}", LoggedNotice)
     elif not has_lock(lifecycle.requirements):
-        for text in (*_notices_on_syntax(copy, entries), *_notices_on_sources(copy, entries)):
+        texts = [*_notices_on_syntax(copy, entries), *_notices_on_sources(copy, entries)]
+        variables = [*group.boot.env, *group.short.get("env", {})]
+        if not _names_an_index(variables, lifecycle.requirements):
+            texts += _notices_on_poetry(copy, entries)
+        for text in texts:
             document.caution(key_path, printable(text), LoggedNotice)
 
 
@@ -162,6 +166,26 @@ def _notices_on_sources(copy: pathlib.Path, entries: tuple[str, ...]) -> Iterato
             f"[tool.uv.sources] applies only with a lock, so {some(names, 3)} may come from the "
             f'default index; run `uv lock`, and write requirements = "{PROJECT}"'
         )
+
+
+def _names_an_index(variables: list[str], requirements: str) -> bool:
+    if any(re.fullmatch(r"(PIP|UV)_\w*INDEX(_URL)?", name) for name in variables):
+        return True
+    option = r"(?m)^[ -]*(-i|--(extra-)?index-url|--no-index)\b"
+    return bool(requirements and re.search(option, text_of(pathlib.Path(requirements))))
+
+
+def _notices_on_poetry(copy: pathlib.Path, entries: tuple[str, ...]) -> Iterator[str]:
+    """Yield a notice if a package has an index that only Poetry knows."""
+    for folder, _ in map(folder_and_extras, entries):
+        sources = table_in(text_of(copy / folder / PROJECT), "tool", "poetry").get("source")
+        if "'url':" in str(sources):  # The entry for the default index has none.
+            yield (
+                f"[[tool.poetry.source]] in {quoted(folder)} is not read, so nodes may install a "
+                "stranger's package of the same name; run `poetry export -o requirements.txt`, "
+                "which needs poetry-plugin-export, and name that file in `requirements`, or set "
+                "env.PIP_INDEX_URL to an index that has all packages"
+            )
 
 
 def _notices_on_command(

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 from collections.abc import Iterable
 from configparser import Error, RawConfigParser
 
@@ -31,6 +32,7 @@ _PASSED_OR_HARMLESS = (
     r"|(no-)?cache-dir|disable-pip-version-check|root-user-action|break-system-packages|no-input"
     r"|progress-bar|quiet|verbose|no-color|no-warn-.*|require-v(irtual)?env|trusted-host"
 )
+_SITE_FILE = f"{sys.prefix}/pip.conf"
 _COUNTERPARTS = {
     "PIP_INDEX_URL": ("UV_DEFAULT_INDEX", "UV_INDEX_URL"),
     "PIP_EXTRA_INDEX_URL": ("UV_INDEX", "UV_EXTRA_INDEX_URL"),
@@ -65,7 +67,27 @@ def settings_for_pip(flags: str) -> dict[str, str]:
         if of_pip in of_group or {*values} <= {*present}:
             continue
         settings[of_pip] = values[0] if of_pip == "PIP_INDEX_URL" else " ".join(values + present)
+    if "install" in of_group:  # Other groups keep the sources that earlier releases gave them.
+        settings = {**_sources_of_site(flags), **settings}
+        if "UV_OFFLINE" in of_group:
+            settings.update(offline_for_pip())
     return settings
+
+
+def offline_for_pip() -> dict[str, str]:
+    """Return the variable that keeps pip from the indexes, if uv is told to stay offline."""
+    is_offline = os.environ.get("UV_OFFLINE", "").lower() in {"1", "true", "yes", "on"}
+    return {"PIP_NO_INDEX": "1"} if is_offline else {}
+
+
+def _sources_of_site(flags: str) -> dict[str, str]:
+    """Return the sources of this Python's pip, if that of a new environment would miss some."""
+    if configured(flags) != "pip" or not names_a_source([_SITE_FILE]):
+        return {}
+    settings = settings_of_pip().items()
+    variables = {f"PIP_{name.upper().replace('-', '_')}": text for name, text in settings}
+    passed = f"{_PIP_SOURCE}|PIP_(CERT|TRUSTED_HOST)"
+    return {name: text for name, text in variables.items() if re.fullmatch(passed, name)}
 
 
 def can_uv_follow_pip(flags: str) -> bool:
@@ -96,11 +118,12 @@ def _values_of(variable: str) -> list[str]:
 def configured(flags: str) -> str | None:
     """Return the installer that has settings.  The group's outrank the host's; uv wins a tie."""
     of_group = flags.split(",")
+    files_of_pip = _files_of_pip(as_released="install" not in of_group)
     ranks = (
         (_is_set(UV_SOURCE, of_group), _is_set(_PIP_SOURCE, of_group)),
         (_is_set(_UV_RULE, of_group), _is_set(_PIP_RULE, of_group)),
         (_is_set(UV_SOURCE, os.environ), _is_set(_PIP_SOURCE, os.environ)),
-        (names_a_source(files_of_uv()), names_a_source(_files_of_pip())),
+        (names_a_source(files_of_uv()), names_a_source(files_of_pip)),
     )
     for has_uv, has_pip in ranks:
         if has_uv:
@@ -119,14 +142,23 @@ def names_a_source(paths: list[str], pattern: str = _SOURCE_IN_A_FILE) -> bool:
     return any(re.search(pattern, text_of(os.path.expanduser(path))) for path in paths)
 
 
-def _files_of_pip() -> list[str]:
-    """Return pip's files, each before those that it outranks."""
+def _files_of_pip(*, as_released: bool = False) -> list[str]:
+    """Return pip's files, each before those that it outranks.
+
+    `as_released` gives those by which 0.7.0 chose, so that a file keeps its installer.
+    """
     named = os.environ.get("PIP_CONFIG_FILE", "")
     if named == os.devnull:
         return []
     of_macos = "~/Library/Application Support/pip/pip.conf"
     of_user, *of_system = _in_xdg_folders("pip/pip.conf")
-    own = [named] if os.path.exists(named) else [of_user, of_macos, "~/.pip/pip.conf"]
+    personal = of_user, of_macos, "~/.pip/pip.conf"
+    if as_released:
+        own = [named, *personal]
+    elif os.path.exists(named):
+        own = [named, _SITE_FILE]
+    else:
+        own = [_SITE_FILE, *personal]
     return [*own, "/etc/pip.conf", *reversed(of_system)]
 
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from cluster_reconciler.executors.node.environments import tools
 from cluster_reconciler.executors.node.environments.advice import NOT_REACHED
 from cluster_reconciler.executors.node.environments.choice import settings_for_pip
-from cluster_reconciler.executors.node.environments.installer import run, say
+from cluster_reconciler.executors.node.environments.installer import files_here, run, say
 from cluster_reconciler.executors.node.environments.marker import BuildFailed
 from cluster_reconciler.executors.node.environments.once import in_turn
 from cluster_reconciler.executors.node.environments.progress import LATEST
@@ -73,8 +73,7 @@ def build(folder: str, name: str, flags: str) -> set[str]:
         pip = f"{folder}/bin/python", "-m", "pip", *tools.INSTALL
         # Without `--src`, the checkout of `-e git+URL` would be removed with the current folder.
         run(*launcher, *pip, "--src", f"{folder}/src", "-r", wanted["pip"])
-        files = {file.name: file.read_bytes() for file in Path().iterdir() if file.is_file()}
-        for package in requested_by(files, wanted["pip"]):
+        for package in requested_by(files_here(), wanted["pip"]):
             names |= {package, f"conda:{package}"}  # Conda may have installed it already.
     return names
 

@@ -46,6 +46,7 @@ class Package(NamedTuple):
 
     entry: Entry
     name: str
+    version: str
     extras: frozenset[str]
     needs: tuple[Need, ...]
 
@@ -55,6 +56,8 @@ class Declared(NamedTuple):
 
     names: frozenset[str] = frozenset()
     needs: frozenset[Need] = frozenset()
+    versions: tuple[tuple[str, str], ...] = ()
+    """Each name with its version.  This is not in the key, since each commit may change it."""
 
 
 def read_package(entry: Entry, metadata: Path) -> Package:
@@ -65,8 +68,8 @@ def read_package(entry: Entry, metadata: Path) -> Package:
         return re.findall(rf"(?mi)^{field}: *(.*\S)", header)
 
     extras = frozenset(map(normalised, values("Provides-Extra")))
-    needs = tuple(map(_parsed, values("Requires-Dist")))
-    return Package(entry, normalised(values("Name")[0]), extras, needs)
+    needs = tuple(map(parsed, values("Requires-Dist")))
+    return Package(entry, normalised(values("Name")[0]), values("Version")[0], extras, needs)
 
 
 def declared_by(packages: list[Package], locked: list[Entry]) -> Declared:
@@ -91,10 +94,12 @@ def declared_by(packages: list[Package], locked: list[Entry]) -> Declared:
                 _check_not_in_the_copy(name, need)
                 marker = " and ".join(f"({one})" for one in sorted(markers))
                 needs.add(need._replace(marker=marker))
-    return Declared(frozenset(by_name), frozenset(needs))
+    versions = tuple((package.name, package.version) for package in packages)
+    return Declared(frozenset(by_name), frozenset(needs), versions)
 
 
-def _parsed(line: str) -> Need:
+def parsed(line: str) -> Need:
+    """Read a dependency such as "torch>=2".  Raises BuildFailed."""
     parts = re.match(_REQUIREMENT, line)
     if not parts:
         raise BuildFailed(f"the dependency {line!r} cannot be read; correct it")

@@ -85,7 +85,7 @@ def provide(key: str, order: layer.Order, secrets: list[str]) -> str:
         environment = os.path.realpath(link)
         declared = declared_by(layer.install(order, environment), order.workspace.locked)
         # A setup.py may declare a package only as long as it cannot import it.
-        wanted = Declared(declared.names, wanted.needs | declared.needs)
+        wanted = declared._replace(needs=wanted.needs | declared.needs)
         if _serves(link, key, wanted):
             _remember(note, link)
             if "pip" in order.flags:
@@ -107,7 +107,7 @@ def _update_private(key: str, order: layer.Order) -> str:
 
     declared = declared_by(layer.install(order, environment), order.workspace.locked)
     if new := frozenset(need for need in declared.needs if need.line() not in had):
-        add_to_private(environment, order, new)
+        add_to_private(environment, order, declared._replace(needs=new))
     _note_private(key, environment, declared)
     return environment
 

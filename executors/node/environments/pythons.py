@@ -15,7 +15,9 @@ from cluster_reconciler.executors.node.environments.once import build_once
 from cluster_reconciler.executors.node.environments.progress import LATEST
 
 _RANGE = r"""(?m)^[^#\n]*\b(?:requires-python|python_requires) *= *["']?([<>=!~][<>=!~\d.*, ]+)"""
-_RANGE_OF_POETRY = r'(?m)^\[tool\.poetry\.dependencies\]\n(?:(?!\[).*\n)*?python = "([<>^][^|"]*)"'
+_RANGE_OF_POETRY = (
+    r"""(?m)^\[tool\.poetry\.dependencies\].*\n(?:(?!\[).*\n)*? *python *= *["']([^|"']*)["']"""
+)
 _CLAUSE = r"([<>]=?|[=!~]=) *(\d+(?:\.\d+)*)(\.\*)?"
 _COMPARISONS = {
     "<": operator.lt,
@@ -36,7 +38,7 @@ def switch_if_unfit(build_files: list[str], *, is_chosen: bool) -> None:
     """
     text = "\n".join(build_files)
     ranges = [one.strip(", ") for one in re.findall(_RANGE, text)]
-    ranges += (one.replace("^", ">=") for one in re.findall(_RANGE_OF_POETRY, text))
+    ranges += clauses_of_poetry(text)
     wanted = ",".join(dict.fromkeys(ranges))
     if fits(sys.version_info[:3], wanted):
         return
@@ -51,6 +53,19 @@ def switch_if_unfit(build_files: list[str], *, is_chosen: bool) -> None:
     words = [*sys.argv]
     words[_FLAGS_AT] += ",chosen"
     os.execv(python, [python, *words])  # noqa: S606
+
+
+def clauses_of_poetry(text: str) -> list[str]:
+    """Return the Pythons that a project's table of Poetry allows, in pip's notation."""
+    clauses = []
+    ranges = ",".join(re.findall(_RANGE_OF_POETRY, text))
+    for sign, version in re.findall(r"([<>=!~^]*) *(\d[\d.*]*)", ranges):
+        is_series = version.count(".") <= 1 and "*" not in version
+        if sign in {"~", ""} and is_series:
+            clauses.append(f"=={version}.*")
+        else:
+            clauses.append({"^": ">=", "~": "~=", "": "==", "=": "=="}.get(sign, sign) + version)
+    return clauses
 
 
 def fits(version: tuple[int, ...], wanted: str) -> bool:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import re
+import shutil
 from pathlib import Path
 
 from cluster_reconciler.executors.node.environments import (
@@ -10,16 +12,18 @@ from cluster_reconciler.executors.node.environments import (
     frontend,
     installer,
     layer,
+    limits,
     pip_uv,
     software,
+    stand_ins,
 )
 from cluster_reconciler.executors.node.environments.declared import Declared, Need
 from cluster_reconciler.executors.node.environments.sites import CONDA_SUFFIXES
 from cluster_reconciler.executors.node.environments.workspace import NO_WORKSPACE, Workspace
 
 _DECLARED = "declared-by-install.txt"
-_PINNED = r"(?m)^\s*(\w[\w.-]*)\s*(?:\[.*?\])?[^;#\n]*?(?:==|<|~=|@)|[#&]egg=([\w.-]+)"
-"""Matches the lines with which a file chooses a version.  A lower bound alone chooses none."""
+_CONSTRAINTS = "allowed-by-requirements.txt"
+_REFUSES_STAND_INS = r"--hash|--no-binary[ =]+:all:"
 
 
 def build(folder: str, packed: str, name: str, lent: dict[str, str], flags: str) -> None:
@@ -33,37 +37,24 @@ def build(folder: str, packed: str, name: str, lent: dict[str, str], flags: str)
 def build_for_layer(folder: str, order: layer.Order, declared: Declared) -> None:
     """Make the environment of a group with `install`.  Raises BuildFailed."""
     name = order.name
-    flags = order.flags
-    if name.endswith(CONDA_SUFFIXES):
-        flags = f"pip,{flags}"  # That also brings a Python, if the file names none.
     with installer.among_files(order.packed, name, f"{folder}.files"):
         installer.say(f"building the Python environment of {name or '`install`'} in {folder}")
-        text = frontend.lines_for_pip(name)
-        if name.endswith((*CONDA_SUFFIXES, ".toml")) or "--hash" in text:
-            requested = _install_files(folder, name, order.lent, flags, order.workspace)
-            _add_missing(folder, order, declared.needs)
+        if name.endswith((*CONDA_SUFFIXES, ".toml")) or "--hash" in frontend.lines_for_pip(name):
+            requested = _install_in_turn(folder, order, declared)
         else:
-            # Resolved together, neither side breaks what the other needs, and torch comes once.
-            lines = _lines(declared.needs, _pinned_in(text))
-            if name:
-                lines = f"{Path(name).read_text('utf-8')}\n\n{lines}"
-            Path(name or _DECLARED).write_text(f"{lines}\n", "utf-8")
-            requested = _install_files(folder, name or _DECLARED, order.lent, flags, NO_WORKSPACE)
+            requested = _install_together(folder, order, declared)
     for need in declared.needs:
         requested |= {need.name, f"conda:{need.name}"}
     layer.prepare(folder, declared.names)
     software.write_report(folder, installer.python_version(folder), requested)
 
 
-def add_to_private(folder: str, order: layer.Order, needs: frozenset[Need]) -> None:
+def add_to_private(folder: str, order: layer.Order, new: Declared) -> None:
     """Install new dependencies into an environment that no other node uses.  Raises BuildFailed."""
     with installer.among_files(order.packed, order.name, f"{folder}.files"):
-        pinned = _pinned_in(frontend.lines_for_pip(order.name))
         needs_pip = order.lent or order.name.endswith(CONDA_SUFFIXES)
         choose = frontend.for_packages if needs_pip else frontend.for_layer
-        command = choose(folder, order.name, order.flags)
-        Path(_DECLARED).write_text(_lines(needs, pinned), "utf-8")
-        command.run("-r", _DECLARED)
+        _add(folder, order, new, choose(folder, order.name, order.flags))
 
 
 def _install_files(
@@ -76,23 +67,65 @@ def _install_files(
     return software.requested_by(installer.files_here(), name)
 
 
-def _add_missing(folder: str, order: layer.Order, needs: frozenset[Need]) -> None:
-    """Install the needs that the environment lacks, and change none of its packages."""
+def _install_together(folder: str, order: layer.Order, declared: Declared) -> set[str]:
+    """Resolve a file for pip with the needs, so neither breaks the other, and torch comes once."""
+    name = order.name or _DECLARED
+    text = installer.text_of(name)
+    with stand_ins.offered(folder, declared, _without_stand_in(name, declared)) as own:
+
+        def install(lines: str) -> set[str]:
+            shutil.rmtree(folder, ignore_errors=True)
+            Path(name).write_text(f"{text}\n\n{own}{lines}", "utf-8")
+            return _install_files(folder, name, order.lent, order.flags, NO_WORKSPACE)
+
+        return limits.settled(declared.needs, limits.of_files(name, folder), install)
+
+
+def _install_in_turn(folder: str, order: layer.Order, declared: Declared) -> set[str]:
+    """Install a file that can take no further dependencies, and then the needs."""
+    name = order.name
+    if name.endswith(CONDA_SUFFIXES):
+        for_pip = json.loads(Path(name).read_bytes())["pip"] or _DECLARED
+        with stand_ins.offered(folder, declared, _without_stand_in(for_pip, declared)) as own:
+            Path(for_pip).write_text(f"{installer.text_of(for_pip)}\n\n{own}", "utf-8")
+            # pip also brings a Python, if the file names none.
+            requested = conda.build(folder, name, f"pip,{order.flags}")
+    else:
+        requested = _install_files(folder, name, order.lent, order.flags, order.workspace)
+    if declared.needs:
+        _add(folder, order, declared, frontend.for_packages(folder, name, order.flags))
+    return requested
+
+
+def _without_stand_in(name: str, declared: Declared) -> set[str]:
+    """Return the packages of which this file for pip would not accept our own wheel."""
+    if re.search(_REFUSES_STAND_INS, frontend.lines_for_pip(name)):
+        return {*declared.names}
+    return {limit.name for limit in limits.of_files(name, "")}
+
+
+def _add(folder: str, order: layer.Order, declared: Declared, command: frontend.Frontend) -> None:
+    """Install the needs into an environment, within what its files allow."""
     present = software.importable_versions(folder)
-    missing = frozenset(need for need in needs if need.extras or need.name not in present)
-    if not missing:
-        return
-    command = frontend.for_packages(folder, order.name, order.flags)
-    Path(_DECLARED).write_text(_lines(missing, {*present}), "utf-8")
-    kept = Path("already-installed.txt")
-    kept.write_text("".join(f"{name}=={version}\n" for name, version in present.items()))
-    command.run("-r", _DECLARED, "-c", kept.name)
+    allowed = [one for one in limits.of_files(order.name, folder) if one.name not in declared.names]
+    Path(_CONSTRAINTS).write_text(limits.as_constraints(allowed, present), "utf-8")
+    needs = declared.needs
+    if command.is_uv:  # It does not see what is borrowed, and would download that.
+        needs -= _borrowed(needs, dict(order.lent.items() & present.items()), allowed)
+    with stand_ins.offered(folder, declared, present) as own:
+
+        def install(lines: str) -> None:
+            Path(_DECLARED).write_text(own + lines, "utf-8")
+            command.run("-r", _DECLARED, "-c", _CONSTRAINTS)
+
+        limits.settled(needs, allowed, install)
 
 
-def _pinned_in(text: str) -> set[str]:
-    return {software.normalised(name or egg) for name, egg in re.findall(_PINNED, text)}
-
-
-def _lines(needs: frozenset[Need], pinned: set[str]) -> str:
-    loosened = (need._replace(versions="") if need.name in pinned else need for need in needs)
-    return "".join(sorted(need.line() for need in loosened))
+def _borrowed(needs: frozenset[Need], lent: dict[str, str], allowed: list[Need]) -> set[Need]:
+    """Return the needs that get the machine's package, since any will do or the lock has it."""
+    locked = {limit.name for limit in allowed}
+    offered = (need for need in needs if need.name in lent and not need.extras)
+    served = {need for need in offered if need.name in locked or not need.versions}
+    for need in sorted(served):
+        installer.say(f"the dependency {need.line().strip()} gets the machine's {lent[need.name]}")
+    return served

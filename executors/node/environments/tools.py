@@ -174,7 +174,8 @@ def _install_wheel(requirement: str, draft: Path) -> Path:
 
 def variables_for_pip(draft: Path) -> dict[str, str]:
     """Return the variables with which pip gets one of our packages."""
-    return {**os.environ, **choice.settings_for_pip(""), **_SETTINGS, "TMPDIR": str(draft)}
+    sources = {**choice.settings_for_pip(""), **choice.offline_for_pip()}
+    return {**os.environ, **sources, **_SETTINGS, "TMPDIR": str(draft)}
 
 
 def python_with_pip(draft: Path, env: dict[str, str]) -> str:

@@ -16,6 +16,7 @@ _SUBMIT_LIMITS = {
     "AssocMaxSubmitJobLimit": "set `account` to one that may submit jobs",
     "QOSMaxSubmitJobPerUserLimit": "change `qos`, `partition` or `account`",
     "AssocGrpSubmitJobsLimit": "change `account`, unless other users' jobs fill it",
+    "QOSGrpSubmitJobsLimit": "change `qos` or `partition`, unless other users' jobs fill it",
     "MaxSubmitJobsPerAccount": "change `account` or `qos`, unless other users' jobs fill it",
 }
 _OF_EVERY_JOB = "cpu", "mem", "node", "billing"

@@ -1,5 +1,6 @@
 """The builder's side of `install`, with the real pip and uv, and indexes on loopback."""
 
+import json
 import os
 import shutil
 import socket
@@ -11,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.executors.node.environments.pythons import fits
+from cluster_reconciler.executors.node.environments import choice, limits
+from cluster_reconciler.executors.node.environments.pythons import clauses_of_poetry, fits
 from tests.kits.layer_host import LayerHost, offer_quick_backend, offer_setuptools
 from tests.kits.node_python import node_python
 from tests.kits.wheels import index_of, wheel
@@ -124,6 +126,69 @@ def test_the_pins_of_the_file_win_but_not_over_the_layer(host):
     assert task.says("lab; python -c 'import lab; lab.main()'") == "new\nnew"
 
 
+BOTH = pytest.mark.parametrize("installer", ["uv", pytest.param("pip", marks=pytest.mark.proof)])
+
+
+@BOTH
+def test_a_declared_range_yields_only_in_a_conflict_which_the_log_names(debian, installer):
+    if installer == "pip":
+        with_pip(debian)
+    debian.package(["tiny==1.0", "other==1.0", "third==9"])
+
+    task = debian.build(files={"r.txt": "tiny<3\nother==2.0; os_name == 'nt'\nthird==1.0  # old"})
+
+    assert task.report["packages"] == {"tiny": "1.0", "other": "1.0", "third": "1.0"}
+    assert "third ==9 conflicts with `requirements`" in task.log
+    assert task.log.count("which wins") == 1
+
+
+def test_a_version_that_cannot_be_had_is_no_conflict(host):
+    host.package(["tiny==2.0"])
+    links = wheel(host.folder / "index/quick", "tiny", "1.0").parent
+
+    task = host.build(files={"r.txt": "tiny<3"}, UV_OFFLINE="1", UV_FIND_LINKS=str(links))
+
+    assert "tiny==2.0" in task.error
+
+
+@BOTH
+def test_a_plugin_that_requires_the_project_gets_no_namesake(debian, installer):
+    if installer == "pip":
+        with_pip(debian)
+    wheel(debian.folder / "index/plug", "plug", "1", needs=["lab>=1"])
+    wheel(debian.folder / "index/plug", "plug", "2", needs=["lab>=2"])
+    debian.package(["plug"])
+
+    task = debian.build()
+
+    assert task.says("lab; plug") == "new\nplug 1"
+    assert not any(task.environment.glob("lib/*/*/lab*"))
+    debian.package(["plug==2"])
+    assert "the lab of `install` has the version 1" in debian.build().error
+
+
+def test_pip_uses_no_index_if_the_group_keeps_uv_offline(debian):
+    with_pip(debian)
+    debian.package(["tiny"])
+    links = wheel(debian.folder / "index/quick", "tiny", "1.0").parent
+
+    task = debian.build(UV_OFFLINE="1", PIP_FIND_LINKS=str(links))
+
+    assert task.says("tiny") == "tiny 1.0"
+
+
+def test_the_pip_conf_of_the_hosts_python_counts_and_a_named_file_hides_the_users(debian):
+    index = debian.env.pop("UV_DEFAULT_INDEX")
+    wheel(debian.folder / "strangers", "tiny", "9")
+    debian.write({"../image/pip.conf": f"[global]\nindex-url = {index}", "../named.conf": ""})
+    debian.write({"../.pip/pip.conf": f"[global]\nfind-links = {debian.folder}/strangers"})
+    debian.env["PIP_CONFIG_FILE"] = f"{debian.folder}/named.conf"
+    debian.env["XDG_CONFIG_DIRS"] = str(debian.folder)
+    debian.package(["tiny"])
+
+    assert debian.build().says("tiny") == "tiny 2.0"
+
+
 def test_a_file_with_hashes_gets_the_missing_packages_too(host):
     host.package(["tiny>=2", "other"])
     digest = sha256(wheel(host.folder, "tiny", "1.0").read_bytes()).hexdigest()
@@ -131,6 +196,35 @@ def test_a_file_with_hashes_gets_the_missing_packages_too(host):
     task = host.build(files={"r.txt": f"--require-hashes\ntiny==1.0 --hash=sha256:{digest}"})
 
     assert task.report["packages"] == {"tiny": "1.0", "other": "2.0"}
+    assert "tiny >=2 conflicts" in task.log
+
+
+def test_conda_holds_only_the_versions_that_its_file_chooses(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("conda-meta").mkdir()
+    present = dict.fromkeys(["torch", "ranged", "bare", "indirect"], "1.5")
+    for name in present:
+        record = {"files": [f"site-packages/{name}-1.5.dist-info/RECORD"]}
+        Path(f"conda-meta/py{name}-1.5-0.json").write_text(json.dumps(record))
+    Path("e.yml").write_text(
+        json.dumps({"dependencies": ["pytorch=1.5", "pyranged >=1", "pybare"]})
+    )
+
+    allowed = limits.of_files("e.yml", ".")
+
+    assert limits.as_constraints(allowed, present) == "torch==1.5\nranged >=1\n"
+
+
+def test_a_file_that_pip_skips_still_chooses_pip_without_install(tmp_path, monkeypatch):
+    (tmp_path / ".pip").mkdir()
+    (tmp_path / ".pip/pip.conf").write_text("[global]\nno-index = true")
+    (tmp_path / "named").touch()
+    env = dict.fromkeys(["HOME", "XDG_CONFIG_DIRS"], str(tmp_path))
+    env |= {"PIP_CONFIG_FILE": f"{tmp_path}/named", "UV_NO_CONFIG": "1"}
+    monkeypatch.setattr(os, "environ", env)
+
+    assert choice.configured("") == "pip"
+    assert "no-index" not in choice.settings_of_pip()
 
 
 def test_a_lock_gives_its_versions_and_extras_and_its_members_go_into_the_layer(host):
@@ -294,6 +388,15 @@ def test_ranges_of_pythons_mean_what_they_do_for_pip():
     unmet = ">=3.11", "<3.10", "<=3.10", "==3.10", "~=3.9.0", ">=3,!=3.10.*"
 
     assert tuple(wanted for wanted in met + unmet if fits((3, 10, 4), wanted)) == met
+
+
+def test_poetrys_ranges_of_pythons_are_understood():
+    met = "*", "^3.9", "~3", "~3.10", "~3.10.2", "3.10.*", "3.10", "3.10.4", "~3.9 || ~3.10"
+    unmet = "^3.11", "~3.9", "~3.10.5", "3.9.*", "3.10.1", ">=3.8 <3.10", "==3.11.*"
+
+    for wanted in met + unmet:
+        clauses = clauses_of_poetry(f"[tool.poetry.dependencies]\npython='{wanted}'")
+        assert fits((3, 10, 4), ",".join(clauses)) == (wanted in met), wanted
 
 
 def test_a_keeper_of_an_earlier_release_is_refused(host):

@@ -298,3 +298,19 @@ def test_the_version_follows_git_and_changes_no_spec(tag, tagged, later):
 
     assert version_in(".", "sub") == f"{later}+g{git('rev-parse', '--short=9', 'HEAD')}"
     assert group(install=".") == before
+
+
+def test_an_index_of_poetry_is_noticed_until_the_group_names_one():
+    source = '[[tool.poetry.source]]\nname = "corp"\nurl = "https://h"'
+    write({"pyproject.toml": LAB + source, "r.txt": "--extra-index-url https://h"})
+    keys = 'command = "true"\ninstall = "."\n'
+
+    assert "[[tool.poetry.source]]" in notices(keys)
+    assert not notices(keys + 'env.PIP_INDEX_URL = "https://h"')
+    assert not notices(keys + 'requirements = "r.txt"')
+
+
+def test_true_is_answered_with_the_folder_to_write():
+    [fault] = loading('command = "true"\ninstall = true').faults
+
+    assert 'install = "."' in str(fault)

@@ -245,6 +245,7 @@ def limited(slurm, whose, limit, value=0):
         ("account lab", "GrpTRESMins=billing", 0, "account lab is spent"),
         *proofs(
             ("account lab", "GrpSubmitJobs", 1, "change `account`"),
+            ("qos normal", "GrpSubmitJobs", 1, "change `qos`"),
             ("user alice", "GrpTRESMins=cpu", 0, "account lab is spent"),
             ("account root", "GrpWall", 0, "is spent"),
             ("qos normal", "GrpTRESMins=cpu", 0, "change `qos`"),
