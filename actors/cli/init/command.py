@@ -16,7 +16,6 @@ from cluster_reconciler.actors.cli.usage import PROGRAM
 from cluster_reconciler.actors.control import PROJECT_FILE
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs
 from cluster_reconciler.actors.control.run_dir.folder import run_folders
-from cluster_reconciler.actors.shapes.checks.requirements import EXPORT_POETRY
 from cluster_reconciler.actors.shapes.shape_file import Loading, load
 from cluster_reconciler.actors.shapes.syntax.command_words import expandable, is_code
 from cluster_reconciler.executors.kinds.paths import HOME
@@ -118,7 +117,7 @@ def _alternatives(found: Discovery) -> Iterator[str]:
         yield f"{cause}, so the command gets only the programs that its machine has"
     yield from (_problem_of(name, found) for name in found.problems if name != found.requirements)
     if found.has_poetry_lock and found.needs_install:
-        yield f"poetry.lock is not read; for its versions, {EXPORT_POETRY} in `requirements`"
+        yield "poetry.lock is not read; for its pins, give `requirements` a file of `poetry export`"
     if found.other_files:
         instead = " instead" if found.requirements else ""
         yield f"`requirements` may name {some(found.other_files, _NAMED_MAX)}{instead}"

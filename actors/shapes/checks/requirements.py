@@ -18,14 +18,14 @@ from cluster_reconciler.executors.providers import extras
 from cluster_reconciler.executors.requirements import LOCK, OWN_CODE, PROJECT, UnusableRequirements
 from cluster_reconciler.executors.text import some
 
-EXPORT_POETRY = (
+_EXPORT_POETRY = (
     "run `poetry export --without-hashes -o requirements.txt`, which needs poetry-plugin-export, "
     "and name that file"
 )
 _USE_INSTALL = 'write install = "." in place of requirements'
 _INSTEAD_OF = {
     LOCK: f"name the {PROJECT} beside it",
-    "poetry.lock": EXPORT_POETRY,
+    "poetry.lock": _EXPORT_POETRY,
     "setup.py": _USE_INSTALL,
     "setup.cfg": _USE_INSTALL,
 }
@@ -72,7 +72,7 @@ def _check_project(path: Path, variables: Container[str]) -> None:
     has_packages = table_in(project, "project").get("dependencies") or lock.count("[[package]]") > 1
     if of_poetry and not has_packages:
         cause = "its dependencies are in [tool.poetry], which uv does not read"
-        raise UnusableRequirements(cause, _install_or(EXPORT_POETRY, path))
+        raise UnusableRequirements(cause, _install_or(_EXPORT_POETRY, path))
     if not entries.has_lock(str(path)):
         _check_unlocked(path, project)
     elif names := _outdated_packages(path, variables):
@@ -95,7 +95,7 @@ def _check_unlocked(path: Path, project: str) -> None:
     remedies = (
         (table_in(project, "tool", "uv"), "run `uv lock`"),
         (table_in(text_of(path.with_name("uv.toml"))), "run `uv lock`"),
-        (table_in(project, "tool", "poetry"), EXPORT_POETRY),
+        (table_in(project, "tool", "poetry"), _EXPORT_POETRY),
         (table_in(project, "tool", "pdm"), "name the file that `pdm export -o FILE` writes"),
     )
     for settings, remedy in remedies:

@@ -293,6 +293,7 @@ def test_the_folder_of_a_setup_py_hides_an_old_checkout_but_no_package(debian, c
     debian.write({"ldm/util.py": "print('old')", "utils.py": "print('old')"})
     old = shutil.copytree(debian.project, debian.folder / "old")
     (old / "lab.egg-info").mkdir()
+    (old / "lab.egg-info/PKG-INFO").write_text("Metadata-Version: 2.1\nName: lab\nVersion: 6\n")
     (debian.site / "easy-install.pth").write_text(str(old))
     debian.write({"ldm/util.py": "print('new')", "utils.py": "print('new')"})
     debian.write({"tiny/run.log": "", "torch.py": "1 / 0"})
@@ -301,6 +302,7 @@ def test_the_folder_of_a_setup_py_hides_an_old_checkout_but_no_package(debian, c
     task = debian.build()
 
     assert task.says("cd 'the copy'; python scripts/train.py") == "new\nnew\ntiny 2.0"
+    assert (old / "lab.egg-info/PKG-INFO").exists()
 
 
 def test_without_git_the_version_is_that_of_the_release_or_the_fallback(host):
