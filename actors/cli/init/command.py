@@ -52,7 +52,7 @@ def init(options: Options, output: Output) -> int:
     choices = _choices(options, found) if options.hosts else _offers(found)
     output.inform_escaped(*choices, *_alternatives(found), *_fate_of_files(options), *obstacles)
     for caution in loading.cautions:
-        if caution.path.endswith(".command"):
+        if caution.path.endswith((".command", ".install")):
             output.inform_escaped(str(caution))
     return DONE
 
@@ -116,6 +116,8 @@ def _alternatives(found: Discovery) -> Iterator[str]:
         cause = "found no file for `requirements` and no package for `install`"
         yield f"{cause}, so the command gets only the programs that its machine has"
     yield from (_problem_of(name, found) for name in found.problems if name != found.requirements)
+    if found.has_poetry_lock and found.needs_install:
+        yield "poetry.lock is not read; for its pins, give `requirements` a file of `poetry export`"
     if found.other_files:
         instead = " instead" if found.requirements else ""
         yield f"`requirements` may name {some(found.other_files, _NAMED_MAX)}{instead}"
