@@ -32,6 +32,10 @@ class Frontend(NamedTuple):
         advise = advice.on_python_or_network
         installer.run(*self.words, *options, advise=advise, env={**env, **self.env})
 
+    def version_of_uv(self) -> tuple[int, ...]:
+        """Return the first two numbers of the version.  The installer must be uv."""
+        return tools.version_of([self.words[self.words.index("pip") - 1]], self.env)
+
 
 def lines_for_pip(name: str) -> str:
     """Return the text of all files in pip's format, of which `name` may be the first."""

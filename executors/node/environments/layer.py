@@ -8,7 +8,7 @@ import shutil
 from pathlib import Path
 from typing import NamedTuple
 
-from cluster_reconciler.executors.node.environments import frontend, installer, software
+from cluster_reconciler.executors.node.environments import frontend, installer, setuptools_plugin, software
 from cluster_reconciler.executors.node.environments.declared import Entry, Package, read_package
 from cluster_reconciler.executors.node.environments.marker import LAYER_HOOK, BuildFailed
 from cluster_reconciler.executors.node.environments.sites import LAYER_VARIABLE
@@ -47,16 +47,22 @@ def add_projects():
     """Put the folder of each setup.py on the path as old pips did, but behind all packages."""
     for name, folder in projects.items():
         for path in sys.path[sys.path.index(os.path.dirname(__file__)):]:
-            if is_checkout(path, name):  # The host's own would come first, with its old code.
+            if is_old_install(path, name.replace("-", "_")):
                 sys.path.remove(path)
-        sys.path.append(folder)
+        if os.path.exists(folder + "/setup.py"):
+            sys.path.append(folder)
 
-def is_checkout(path, name):
-    files = os.listdir(path) if os.path.exists(path + "/setup.py") else []
-    return name + ".egg-info" in (file.lower().replace("_", "-") for file in files)
+def is_old_install(path, name):
+    """Return whether `setup.py install` or `develop` has put the package on the path with this."""
+    eggs = [os.path.basename(path)] if path.endswith(".egg") else []
+    if os.path.exists(path + "/setup.py") or os.path.exists(path + "/../setup.py"):
+        eggs += (file[:-9] for file in os.listdir(path) if file.endswith(".egg-info"))
+    return name in (egg.partition("-")[0].lower().replace(".", "_") for egg in eggs)
 
 if os.environ.get("{LAYER_VARIABLE}"):
     add(os.environ["{LAYER_VARIABLE}"] + "/lib/python%d.%d/site-packages" % sys.version_info[:2])
+if os.environ.get("{setuptools_plugin.PLUGIN_VARIABLE}"):
+    sys.path.append(os.environ["{setuptools_plugin.PLUGIN_VARIABLE}"])
 '''
 _VERSION_VARIABLES = (
     "SETUPTOOLS_SCM_PRETEND_VERSION",  # Also for hatch-vcs and flit-scm.
@@ -121,19 +127,22 @@ def install(order: Order, environment: str, *, may_use_it: bool = True) -> list[
                 # Without the task's own folders, equal failures read the same.
                 cause = str(error).replace(Path(order.copy).as_uri(), ".").replace(order.copy, ".")
                 raise BuildFailed(f"{entry.folder!r} cannot be installed: {cause}") from None
-            if os.path.exists(f"{folder}/setup.py"):
-                line = f"import {LAYER_HOOK} as h; h.projects[{packages[-1].name!a}] = {folder!a}\n"
-                (site / f"folder-{number}.pth").write_text(line)
+            line = f"import {LAYER_HOOK} as h; h.projects[{packages[-1].name!a}] = {folder!a}\n"
+            (site / f"folder-{number}.pth").write_text(line)
     return packages
 
 
 def _build(command: frontend.Frontend, order: Order, entry: Entry, environment: str) -> None:
     folder = os.path.normpath(os.path.join(order.copy, entry.folder))
     env = dict.fromkeys(_VERSION_VARIABLES, entry.version or _version_without_git(folder))
+    env.update(setuptools_plugin.offer(folder, _copied_into(entry.folder, order)))
     options = ["--no-deps", "--prefix", order.layer, "-e", Path(folder).as_uri()]
     if not command.is_uv:
         # Otherwise pip would remove the package of that name from the shared environment.
         options += "--ignore-installed", "--use-pep517", "--no-warn-script-location"
+    elif command.version_of_uv() < (0, 7):
+        # Before 0.6.7 it would reuse an earlier build.  The option costs requests to the index.
+        options.append("--reinstall")
     try:
         command.run(*options, **env)
         return
@@ -143,12 +152,20 @@ def _build(command: frontend.Frontend, order: Order, entry: Entry, environment: 
         in_isolation = error
     installer.say("trying again without build isolation, with the packages of the environment")
     env[LAYER_VARIABLE] = order.layer
-    env["PYTHONPATH"] = os.path.abspath("build-tools")
+    env["PYTHONPATH"] = os.path.abspath("build-tools")  # The hook still finds the plugin.
     has_tools = _fetch_build_tools(command, folder, environment, env["PYTHONPATH"])
     try:
         command.run(*options, "--no-build-isolation", **env)
     except BuildFailed as error:
         raise (error if has_tools else in_isolation) from None
+
+
+def _copied_into(folder: str, order: Order) -> set[str]:
+    """Return the names that `copy` has put into a folder, by the record of `delivery.deliver`."""
+    # On a reused machine the current record is the task's, and not the one beside the layer.
+    paths = installer.text_of(f"{os.path.dirname(order.packed)}/code.list").split("\0")[:-1]
+    start = "" if folder == "." else f"{folder}/"
+    return {path[len(start) :].partition("/")[0] for path in paths if path.startswith(start)}
 
 
 def _version_without_git(folder: str) -> str:

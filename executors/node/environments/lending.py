@@ -13,7 +13,7 @@ from pathlib import Path
 
 from cluster_reconciler.executors.node.environments.installer import say
 from cluster_reconciler.executors.node.environments.sites import FRAMEWORKS, versions_in
-from cluster_reconciler.executors.node.environments.software import LENT_FILE, normalised
+from cluster_reconciler.executors.node.environments.software import LENT_FILE, lent_to, normalised
 
 
 def install_and_lend(
@@ -36,6 +36,15 @@ def install_and_lend(
         # The installer may have counted on some of them.
         install({name: version for name, version in lent.items() if name not in unfit})
     _add_programs(folder, sites)
+
+
+def withhold(folder: str, names: frozenset[str]) -> None:
+    """Stop lending the packages `names`, whose old modules would fill in for deleted ones.
+
+    Their programs stay.  Those run the new code or fail, and hide the machine's old ones.
+    """
+    if sites := lent_to(str(_own_site(folder))):
+        _add_to_path(folder, [_without({*names}, path, os.path.dirname(folder)) for path in sites])
 
 
 def unfit_packages(folder: str, lent: dict[str, str]) -> set[str]:

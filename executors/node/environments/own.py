@@ -132,6 +132,7 @@ def _first_guess(order: layer.Order) -> Declared:
                 installer.run(uv, "venv", "-q", "--no-project", "--python", sys.executable, empty)
             else:
                 pip_uv.make_with_pip(empty)
+        layer.prepare(empty, frozenset())
         packages = layer.install(order, empty, may_use_it=False)
     except BuildFailed:
         installer.say("the package may need its environment, so that is built first")

@@ -10,6 +10,7 @@ from cluster_reconciler.executors.node.environments import (
     frontend,
     installer,
     layer,
+    lending,
     pip_uv,
     software,
 )
@@ -51,6 +52,7 @@ def build_for_layer(folder: str, order: layer.Order, declared: Declared) -> None
             requested = _install_files(folder, name or _DECLARED, order.lent, flags, NO_WORKSPACE)
     for need in declared.needs:
         requested |= {need.name, f"conda:{need.name}"}
+    lending.withhold(folder, declared.names)
     layer.prepare(folder, declared.names)
     software.write_report(folder, installer.python_version(folder), requested)
 

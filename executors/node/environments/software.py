@@ -127,12 +127,17 @@ def _channel(record: str, names: list[str]) -> str:
 
 def _import_path(folder: str) -> list[str]:
     """Return the folders with an environment's own packages, and then those that it borrows."""
-    from ast import literal_eval  # noqa: PLC0415  # A keeper must start quickly.
-
     pythons = (name for name in _entries(f"{folder}/lib") if name.startswith("py"))
     own = [f"{folder}/lib/{python}/site-packages" for python in pythons]
-    lines = "".join(_text(f"{site}/{LENT_FILE}") for site in own)
-    return own + [literal_eval(path) for path in re.findall(r"addsitedir\((.*)\)", lines)]
+    return own + [path for site in own for path in lent_to(site)]
+
+
+def lent_to(site: str) -> list[str]:
+    """Return the folders that an environment borrows, given that of its own packages."""
+    from ast import literal_eval  # noqa: PLC0415  # A keeper must start quickly.
+
+    lines = _text(f"{site}/{LENT_FILE}")
+    return [literal_eval(path) for path in re.findall(r"addsitedir\((.*)\)", lines)]
 
 
 def _commit(metadata: str) -> str | None:
