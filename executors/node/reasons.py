@@ -40,6 +40,10 @@ ANOTHER_BOOT = "it was started with another command or environment"
 NO_OUTPUT = "it printed nothing"
 TIME_LIMIT = "did not end within its time_limit"
 SETUP_TIME = "did not end within its setup_time"
+INSTALL_IS_FIRST = (
+    "`install` runs before `setup`; if the build needs that, replace `install` with "
+    "`requirements`, and end `setup` with `pip install -e .`"
+)
 NOT_BUILT = "could not install "
 MAKE_A_JOB = 'if it is meant to end, set restart = "on-failure"'
 RAISE = "if it needs longer, raise"

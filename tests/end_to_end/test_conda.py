@@ -16,8 +16,9 @@ from cluster_reconciler.executors.node.environments.marker import BuildFailed
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from tests.kits.clouds.vast_kit import project_at_vast
 from tests.kits.conda_channel import GREETING, micromamba, write_environment
+from tests.kits.lab_project import write_lab
 from tests.kits.ssh.hosts import QUICK, Lab
-from tests.kits.wheels import write_requirements
+from tests.kits.wheels import UV, write_requirements
 
 pytestmark = pytest.mark.process
 
@@ -224,7 +225,7 @@ def test_a_rented_machine_builds_the_environment(tmp_path):
 
 @pytest.mark.server
 @pytest.mark.timeout(900)
-def test_a_call_gets_python_and_a_program_from_conda_forge_and_a_package_from_pip(user):
+def test_a_call_gets_packages_from_conda_forge_and_pip_and_a_job_also_its_project(user):
     python = "{}.{}".format(*sys.version_info)
     write_requirements(user.folder)
     (user.folder / "environment.yml").write_text(
@@ -243,3 +244,18 @@ def test_a_call_gets_python_and_a_program_from_conda_forge_and_a_package_from_pi
     assert report["python"].startswith(f"{python}.") and report["packages"]["tiny"] == "1.0"
     assert [name for name in report["packages"] if not name.startswith("conda:")] == ["tiny"]
     assert report["requested"] == ["conda:greet", "conda:jq", "conda:python", "tiny"]
+
+    # when a job's file also has `-e .`; in a test of its own, it would download all that again
+    write_lab(user.folder / "code")
+    write_requirements(user.folder / "code")
+    (user.folder / ".local/bin/uv").symlink_to(UV)
+    text = (user.folder / "environment.yml").read_text()
+    (user.folder / "code/environment.yml").write_text(text.replace(".txt]", ".txt, -e .]"))
+    keys = "copy = 'code'\nrequirements = 'code/environment.yml'\n"
+    keys += "".join(f"env.{name} = '{value}'\n" for name, value in network.items())
+    keys += JOB.replace("greet", "(greet; lab-train)")
+    (user.folder / "cluster.toml").write_text(f"[groups.w]\n{keys}")
+    user("up")
+
+    # then
+    assert seen(user.folder) == [f"{GREETING}first 1.0\n"]

@@ -190,6 +190,15 @@ def test_a_failed_build_gives_one_error_with_its_cause(user, code):
     assert "`requirements`" not in progress
 
 
+def test_a_build_that_needs_the_setup_is_told_the_order(user, code):
+    (code / "backend.py").write_text("open('generated.h')")
+    write(user, f"{KEYS}{JOB}setup = 'touch generated.h'")
+
+    said = in_one_line(user("up", JOBS_FAILED))
+
+    assert "'generated.h'; `install` runs before `setup`" in said and "pip install -e ." in said
+
+
 def test_the_status_names_install_during_the_build(user, code):
     (code / "backend.py").write_text("import os\nos.system('exec sleep 300')")
     write(user, KEYS + JOB)

@@ -116,6 +116,8 @@ class LayerHost:
         """Prepare a task.  The first of `files` is that of `requirements`."""
         folder = self.folder / f"task-{len([*self.folder.glob('task-*')])}"
         shutil.copytree(self.project, folder / "the copy")
+        copied = (f"{path.relative_to(self.project)}\0" for path in self.project.rglob("*"))
+        (folder / "code.list").write_text("".join(copied))
         name = next(iter(files or [""]))
         entries = []
         for entry in install or ["."]:

@@ -8,7 +8,12 @@ import shutil
 from pathlib import Path
 from typing import NamedTuple
 
-from cluster_reconciler.executors.node.environments import frontend, installer, setuptools_plugin, software
+from cluster_reconciler.executors.node.environments import (
+    frontend,
+    installer,
+    setuptools_plugin,
+    software,
+)
 from cluster_reconciler.executors.node.environments.declared import Entry, Package, read_package
 from cluster_reconciler.executors.node.environments.marker import LAYER_HOOK, BuildFailed
 from cluster_reconciler.executors.node.environments.sites import LAYER_VARIABLE

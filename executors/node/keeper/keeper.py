@@ -36,6 +36,7 @@ from cluster_reconciler.executors.node.keeper.presence import OF_KEEPER
 from cluster_reconciler.executors.node.keeper.python_environment import (
     activate,
     forget,
+    has_setup_ahead,
     inherit,
     is_at_hand,
     prepare_build,
@@ -80,6 +81,7 @@ from cluster_reconciler.executors.node.machine import (
 )
 from cluster_reconciler.executors.node.reasons import (
     DETAILS,
+    INSTALL_IS_FIRST,
     RAISE,
     STOPPED,
     before_stop_killed,
@@ -285,8 +287,12 @@ class Keeper:
             expect_changes(spec["folder"])
 
     def _not_built(self, code: int | None, error: str) -> str:
-        has_file = "environment" in self._spec and bool(self._spec["environment"]["name"])
-        return not_built(code, error, has_requirements=has_file, has_install=self._installs)
+        spec = self._spec
+        has_file = "environment" in spec and bool(spec["environment"]["name"])
+        text = not_built(code, error, has_requirements=has_file, has_install=self._installs)
+        if code and self._installs and has_setup_ahead(spec):
+            return f"{text}; {INSTALL_IS_FIRST}"
+        return text
 
     def _build_environment(self, seconds: float) -> None:
         try:

@@ -112,6 +112,13 @@ def is_at_hand(spec: Spec) -> bool:
     return has_old_key and spec["environment"].get("is_private", False)
 
 
+def has_setup_ahead(spec: Spec) -> bool:
+    """Return whether a `setup` of the user's follows the build."""
+    if "setup" in spec:
+        return spec["setup"]["command"] != "true"  # See `Lifecycle.setup_line`.
+    return spec.get("is_setup", False) and spec["command"] != "true"
+
+
 def prepare_build(spec: Spec) -> str:
     """Write the files of the build to the node's folder, and return its command line.
 

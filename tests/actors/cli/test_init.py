@@ -96,6 +96,18 @@ def test_init_chooses_what_the_project_has_and_says_so(capsys, files, requiremen
     assert not Path("ran").exists()
 
 
+def test_init_validate_and_plan_run_no_setup_py(tmp_path):
+    ran = tmp_path / "ran"  # A run in a copy of the project would make it too.
+    write({"setup.py": SCRIPT.replace("'ran'", repr(str(ran)))})
+
+    assert init("--job --host gpu1 -- python train.py") == 0
+    assert group()["install"] == "."
+    FILE.write_text('[groups.w]\ncommand = "true"\ncopy = "."\ninstall = ".[gpu]"')
+    assert (main(["validate"]), main(["plan"])) == (0, 0)
+
+    assert not ran.exists()
+
+
 @pytest.mark.parametrize("code", [FLAT, {"train.py": "", "model.py": ""}])
 def test_dependencies_from_an_index_of_uv_are_refused_until_they_are_locked(capsys, code):
     write({TOML: f"{PROJECT}[[tool.uv.index]]\nurl = 'https://h'", **code})

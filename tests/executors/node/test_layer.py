@@ -14,6 +14,7 @@ import pytest
 from cluster_reconciler.executors.node.environments.pythons import fits
 from tests.kits.layer_host import LayerHost, offer_quick_backend, offer_setuptools
 from tests.kits.node_python import node_python
+from tests.kits.variants import proofs
 from tests.kits.wheels import index_of, wheel
 
 pytestmark = pytest.mark.process
@@ -207,6 +208,53 @@ def test_the_folder_of_a_setup_py_hides_an_old_checkout_but_no_package(debian, c
     task = debian.build()
 
     assert task.says("cd 'the copy'; python scripts/train.py") == "new\nnew\ntiny 2.0"
+
+
+@pytest.mark.parametrize(
+    ("code", "installer"),
+    [
+        ("lab/__init__.py", "uv"),
+        ("lab.py", "pip"),
+        pytest.param("lab.py", "uv", marks=pytest.mark.proof),
+        pytest.param("lab/__init__.py", "pip", marks=pytest.mark.proof),
+    ],
+)
+def test_inputs_and_results_are_no_part_of_a_flat_package(debian, code, installer):
+    if installer == "pip":
+        with_pip(debian)
+    debian.write({"pyproject.toml": PROJECT.format("lab", []), code: "print('new')"})
+    task = debian.task()
+    (task.copy / "data/train").mkdir(parents=True)
+    (task.copy / "saved_config.py").touch()
+
+    task.build()
+
+    assert task.says("python -c 'import lab'; cat layer/lib/*/*/*/top_level.txt") == "new\nlab"
+    assert "trying again" not in task.log and "built first" not in task.log
+
+
+OLD_INSTALLS = {
+    "wheel": {"gone.py": "", "lab-0.dist-info/RECORD": "gone.py,,"},
+    "editable": {"old/gone.py": "", "_lab.pth": "old", "lab-0.dist-info/RECORD": "_lab.pth,,"},
+    "egg": {"lab-0-py3.egg/gone.py": "", "easy-install.pth": "./lab-0-py3.egg"},
+    "develop": {"easy-install.pth": "dev/src"}
+    | dict.fromkeys(["dev/setup.py", "dev/src/gone.py", "dev/src/Lab.egg-info/PKG-INFO"], ""),
+}
+
+
+@pytest.mark.parametrize("kind", ["editable", "develop", *proofs("wheel", "egg")])
+def test_a_deleted_module_is_not_borrowed_from_an_old_install(debian, kind):
+    with zipfile.ZipFile(wheel(debian.folder, "torch", "0.5")) as archive:
+        archive.extractall(debian.site)
+    debian.write({debian.site / name: text for name, text in OLD_INSTALLS[kind].items()})
+    for about in debian.site.glob("lab-0.dist-info"):
+        (about / "METADATA").write_text("Metadata-Version: 2.1\nName: lab\nVersion: 0\n")
+    debian.package()
+
+    task = debian.build()
+
+    assert task.says("lab; torch; python -m gone || echo gone") == "new\ntorch 0.5\ngone"
+    assert task.says("../image/bin/python -m gone && echo kept") == "kept"
 
 
 def test_without_git_the_version_is_that_of_the_release_or_the_fallback(host):

@@ -2,14 +2,18 @@
 
 import json
 import os
+import subprocess
+import sys
+import time
 
 import pytest
 
 from tests.kits.conda_channel import micromamba
-from tests.kits.layer_host import LayerHost
+from tests.kits.layer_host import LayerHost, offer_quick_backend
 from tests.kits.node_python import node_python
+from tests.kits.wheels import UV
 
-pytestmark = [pytest.mark.process, pytest.mark.proof, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.server, pytest.mark.timeout(600)]
 
 CODE = {"src/lab/__init__.py": "import six\ndef main(): print('new')"}
 FROM_GIT = """[build-system]
@@ -55,6 +59,37 @@ def host(tmp_path):
     return LayerHost(tmp_path, os.environ, node_python())
 
 
+def test_an_extension_with_a_version_from_git_replaces_a_copied_one_that_seems_newer(host):
+    setup = SETUP.format("ext_modules=[Extension('fast', ['fast.c'], py_limited_api=True)]")
+    host.write(CODE | LAYOUTS["setuptools-scm"] | {"setup.py": setup, "fast.c": EXTENSION})
+    host.write({"src/fast.abi3.so": "compiled on the laptop"})
+    tomorrow = time.time() + 86400
+    os.utime(host.project / "src/fast.abi3.so", (tomorrow, tomorrow))
+    host.env["PIP_CONFIG_FILE"] = os.devnull  # With settings, the slower pip would be chosen.
+
+    task = host.build(version="1.2.dev3+gabc")
+
+    assert task.says("python -c 'import fast; print(fast.__doc__)'") == "first"
+    assert task.says(VERSION) == "1.2.dev3+gabc"
+
+
+def test_an_old_uv_does_not_reuse_the_build_of_earlier_code(host):
+    old = host.folder / "old"
+    words = UV, "pip", "install", "--python", sys.executable, "--target", old, "uv==0.5.31"
+    subprocess.run(words, check=True)
+    host.env["PATH"] = f"{old}/bin:{host.env['PATH']}"
+    host.env["PIP_CONFIG_FILE"] = os.devnull
+    offer_quick_backend(host.folder)
+    host.package()
+    task = host.build(UV_OFFLINE="1", UV_FIND_LINKS=f"{host.folder}/quick")
+    assert task.says("lab; cat layer/lib/*/*/*/INSTALLER") == "new\nuv"
+
+    (task.copy / "about.py").write_text("raise OSError('it is built again')")
+
+    assert "it is built again" in task.build().error
+
+
+@pytest.mark.proof
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_a_layout_is_installed_on_a_host_without_uv(host, layout):
     (host.folder / "image/bin/uv").unlink()
@@ -67,6 +102,7 @@ def test_a_layout_is_installed_on_a_host_without_uv(host, layout):
     assert host.build(version="").environment == task.environment
 
 
+@pytest.mark.proof
 @both_installers
 def test_an_extension_is_compiled_again_in_the_same_folder_or_fails_with_its_error(host, settings):
     setup = SETUP.format("name='lab', ext_modules=[Extension('fast', ['fast.c'])]")
@@ -82,6 +118,7 @@ def test_an_extension_is_compiled_again_in_the_same_folder_or_fails_with_its_err
     )
 
 
+@pytest.mark.proof
 @both_installers
 def test_an_old_setup_py_may_import_pkg_resources_and_its_own_package(tmp_path, settings):
     host = LayerHost(tmp_path, os.environ)
@@ -93,6 +130,7 @@ def test_an_old_setup_py_may_import_pkg_resources_and_its_own_package(tmp_path, 
     assert task.says("python -c 'import lab, idna; print(lab.six.__version__)'") == "1.16.0"
 
 
+@pytest.mark.proof
 def test_conda_keeps_its_packages_and_gets_the_missing_ones(host):
     needs = "install_requires = six>=1.17; idna"
     host.write(CODE | LAYOUTS["setup.cfg"])
