@@ -135,6 +135,13 @@ def lacks_uv(spec: Spec, code: str) -> bool:
     return bool(found) and not os.path.exists(f"{found}/bin/uv") and calls_uv(code)
 
 
+def has_setup_ahead(spec: Spec) -> bool:
+    """Return whether a `setup` of the user's follows the build."""
+    if "setup" in spec:
+        return spec["setup"]["command"] != "true"  # See `Lifecycle.setup_line`.
+    return spec.get("is_setup", False) and spec["command"] != "true"
+
+
 def prepare_build(spec: Spec, *, only_uv: bool = False) -> str:
     """Write the files of the build to the node's folder, and return its command line.
 
