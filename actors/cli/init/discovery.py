@@ -21,7 +21,7 @@ from cluster_reconciler.messages.lifecycle import folder_and_extras
 _USUAL_FILES = PROJECT, "environment.yml", "environment.yaml", "requirements.txt"
 """In order of preference: a lock pins everything, and conda's file often includes pip's."""
 _FOLDER_OF_LISTS = (
-    r"(?i)(conda[_-]?)?env(ironment)?s?|conda|requirements|reqs|deps|binder|docker|setup|install"
+    r"(?i)(conda[_-]?)?env(ironment)?s?|conda|requirements|reqs|deps|docker|setup|install"
 )
 _KEY_OF_CONDA = r"(?m)^dependencies *:"
 _FOLDER_OF_PACKAGES = r"env|libs?|packages|submodules|third[_-]?party|external"

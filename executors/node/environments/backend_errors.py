@@ -26,6 +26,8 @@ def cause_in(lines: list[str]) -> str:
     rest = lines[begin + 1 :]
     end = next((n for n, line in enumerate(rest) if re.match(_OUTPUT_ENDS, line)), None)
     cause = " ".join(_telling(rest[:end]))
+    if cause.startswith(("SyntaxError", "IndentationError", "TabError")):
+        cause += _place(rest[:end])
     if len(cause) > _LENGTH_MAX:  # Part of a word could be part of a secret, which no mask finds.
         cause = cause[:_LENGTH_MAX].rpartition(" ")[0] + " ..."
     package = _package(" ".join(lines[:begin]))
@@ -37,6 +39,14 @@ def _telling(output: list[str]) -> list[str]:
         if found := [n for n, line in enumerate(output) if re.match(pattern, line)]:
             return output[found[which] :][:count]
     return output[-2:]  # As after `sys.exit("no CUDA")`.
+
+
+def _place(output: list[str]) -> str:
+    """Return where a traceback ends.  Setuptools runs `setup.py` as a string."""
+    for line in reversed(output):
+        if frame := re.match(r'File "(.+)", (line \d+)', line):
+            return f" ({frame[1].replace('<string>', 'setup.py')}, {frame[2]})"
+    return ""
 
 
 def _package(before: str) -> str:

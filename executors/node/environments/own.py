@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import sys
 from collections.abc import Iterator
@@ -28,7 +29,12 @@ from cluster_reconciler.executors.node.environments import (
     software,
     workspace,
 )
-from cluster_reconciler.executors.node.environments.declared import Declared, Entry, declared_by
+from cluster_reconciler.executors.node.environments.declared import (
+    Declared,
+    Entry,
+    Need,
+    declared_by,
+)
 from cluster_reconciler.executors.node.environments.marker import (
     BuildFailed,
     is_complete,
@@ -41,6 +47,8 @@ from cluster_reconciler.executors.node.environments.sites import CONDA_SUFFIXES
 # ruff: noqa: PLC0415  # A warm host needs none of the code that builds an environment.
 
 _GUESSES_MAX = 3
+_RELEASE = r"\d+(\.\d+){0,2}"
+_PLAIN_RANGE = rf"(,?([<>]=?|[=!~]=){_RELEASE})+"
 
 
 @contextmanager
@@ -146,10 +154,26 @@ def _serves(link: str, key: str, declared: Declared) -> bool:
     """Return whether the environment is right for these packages."""
     if link == _link(key, declared):
         return True
-    if declared.needs or link != _link(key, Declared()):
+    if link != _link(key, Declared()):
         return False
-    # It was built before the names were known, so its report would list a hidden namesake.
-    return declared.names.isdisjoint(software.importable_versions(link))
+    # It was built from the files alone, because a backend needed their packages.
+    present = software.importable_versions(link)
+    if declared.names.intersection(present):  # Its report would list a hidden namesake.
+        return False
+    return all(_is_plainly_met(need, present) for need in declared.needs)
+
+
+def _is_plainly_met(need: Need, present: dict[str, str]) -> bool:
+    """Return True if an installed version meets the need, and False also if only pip could tell."""
+    if need.extras or need.name not in present:
+        return False
+    if not need.versions:
+        return True
+    release = present[need.name].partition("+")[0]
+    if not re.fullmatch(_RELEASE, release) or not re.fullmatch(_PLAIN_RANGE, need.versions):
+        return False
+    numbers = *map(int, release.split(".")), 0, 0
+    return pythons.fits(numbers[:3], need.versions)
 
 
 def _environment_for(key: str, order: layer.Order, declared: Declared, secrets: list[str]) -> str:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from cluster_reconciler.executors.node.environments.marker import BUILT_FILE, packages_in
 from cluster_reconciler.executors.node.environments.software import REPORT_FILE, refresh_report
 from cluster_reconciler.executors.node.keeper.logs import replace_file
-from cluster_reconciler.executors.node.machine import environment_of, read_file
+from cluster_reconciler.executors.node.machine import SYNCED_FILE, environment_of, read_file
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -35,6 +35,7 @@ class UsedSoftware:
 
     def __init__(self, folder: str) -> None:
         self._environment = environment_of(folder)
+        self._synced = os.path.join(folder, SYNCED_FILE)
         self._packages = self._report = b""
         if self._environment:
             with suppress(OSError):  # The job matters more than its report.
@@ -45,7 +46,9 @@ class UsedSoftware:
                 self._report = self._read(REPORT_FILE)
 
     def packed(self, mask: Mask) -> str:
-        """Return the report for an `End`, or "" if packages were added or removed meanwhile."""
+        """Return the report for an `End`, or "" if the command may have used other packages."""
+        if read_file(self._synced):  # `uv run` has then used the node's own `.venv`.
+            return ""
         with suppress(OSError):
             is_usable = 0 < len(self._report) <= REPORT_BYTES_MAX
             if is_usable and packages_in(self._environment) == self._packages:

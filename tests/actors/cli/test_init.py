@@ -68,6 +68,8 @@ def notices(key):
         ({"cpu.yml": CONDA, "cuda.yml": CONDA}, "cuda.yml", None, "cpu.yml instead"),
         ({"environment.yml": CONDA, TXT: ""}, "environment.yml", None, f"{TXT} instead"),
         ({"binder/environment.yml": CONDA, TXT: ""}, TXT, None, "name binder/"),
+        ({"binder/environment.yml": CONDA, **SETUP}, None, ".", "name binder/"),
+        ({"binder/environment.yml": CONDA}, "binder/environment.yml", None, ""),
         ({"reqs/atari.txt": "", "reqs/base.txt": ""}, "reqs/base.txt", None, "atari"),
         ({f"code/{TXT}": "", "code/setup.py": SCRIPT}, f"code/{TXT}", None, "packages in code"),
         ({f"evaluation/{TXT}": "", **SETUP}, None, ".", "it has gpu"),

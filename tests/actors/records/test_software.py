@@ -9,7 +9,7 @@ from cluster_reconciler.executors.node.environments.software import write_report
 from cluster_reconciler.executors.node.keeper.life import new_end
 from cluster_reconciler.executors.node.keeper.streams import Mask
 from cluster_reconciler.executors.node.keeper.used_software import UsedSoftware, expect_changes
-from cluster_reconciler.executors.node.machine import ENVIRONMENT_FILE
+from cluster_reconciler.executors.node.machine import ENVIRONMENT_FILE, SYNCED_FILE
 from cluster_reconciler.executors.providers.common.reporter import life_end
 from cluster_reconciler.messages.lives import Software
 from cluster_reconciler.messages.records import JobRecord
@@ -68,6 +68,18 @@ def test_a_package_that_a_setup_has_replaced_is_pinned_by_its_source_without_sec
 
         software = life_end({**new_end(1, "exit", "", 0), "software": packed}).software
         assert software and [*pinned_lines(software)] == [pin]
+
+
+def test_a_job_that_has_run_uv_sync_does_not_claim_the_shared_packages(tmp_path):
+    (tmp_path / "conda-meta").mkdir()
+    (tmp_path / ENVIRONMENT_FILE).write_text(str(tmp_path))
+    write_report(str(tmp_path), None, set())
+    used = UsedSoftware(str(tmp_path))
+    assert used.packed(Mask([]))
+
+    (tmp_path / SYNCED_FILE).write_text("/work \n")
+
+    assert used.packed(Mask([])) == ""
 
 
 def test_a_damaged_report_does_not_cost_a_success():

@@ -265,6 +265,22 @@ def test_a_build_may_import_what_only_the_file_names(host):
     )
 
 
+def test_the_environment_that_a_build_needs_also_serves_the_job_if_it_meets_the_package(host):
+    host.package(["tiny>=1.5,<3"], first="import tiny")
+    assert host.build(files={"r.txt": "tiny"}).says("tiny") == "tiny 2.0"
+    assert len(host.environments()) == 1
+
+    host.package(["tiny<2"], first="import tiny")
+
+    assert host.build(files={"r.txt": "tiny"}).says("tiny") == "tiny 1.0"
+
+
+def test_a_typo_in_setup_py_is_named_with_its_line(debian):
+    debian.write({"setup.py": "import setuptools\ndef ("})
+
+    assert debian.build().error.endswith("SyntaxError: invalid syntax (setup.py, line 2)")
+
+
 def test_an_editable_finder_wins_over_a_borrowed_package_but_not_over_pythonpath(debian):
     for name in "torch", "lab":
         with zipfile.ZipFile(wheel(debian.folder, name, "0.5")) as archive:
