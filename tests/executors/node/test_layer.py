@@ -23,6 +23,7 @@ pytestmark = pytest.mark.process
 
 PROJECT = '[project]\nname = "{}"\nversion = "1"\nrequires-python = ">=3.8"\ndependencies = {}\n'
 SETUP = "from setuptools import *\nsetup(name='lab', version='7', {})"
+OLD_METADATA = "Metadata-Version: 2.1\nName: lab\nVersion: 0\n"
 ONLY_PIP = {"PIP_PREFER_BINARY": "1"}
 
 
@@ -349,8 +350,12 @@ OLD_INSTALLS = {
     "wheel": {"gone.py": "", "lab-0.dist-info/RECORD": "gone.py,,"},
     "editable": {"old/gone.py": "", "_lab.pth": "old", "lab-0.dist-info/RECORD": "_lab.pth,,"},
     "egg": {"lab-0-py3.egg/gone.py": "", "easy-install.pth": "./lab-0-py3.egg"},
-    "develop": {"easy-install.pth": "dev/src"}
-    | dict.fromkeys(["dev/setup.py", "dev/src/gone.py", "dev/src/Lab.egg-info/PKG-INFO"], ""),
+    "develop": {
+        "easy-install.pth": "dev/src",
+        "dev/setup.py": "",
+        "dev/src/gone.py": "",
+        "dev/src/Lab.egg-info/PKG-INFO": OLD_METADATA,
+    },
 }
 
 
@@ -360,7 +365,7 @@ def test_a_deleted_module_is_not_borrowed_from_an_old_install(debian, kind):
         archive.extractall(debian.site)
     debian.write({debian.site / name: text for name, text in OLD_INSTALLS[kind].items()})
     for about in debian.site.glob("lab-0.dist-info"):
-        (about / "METADATA").write_text("Metadata-Version: 2.1\nName: lab\nVersion: 0\n")
+        (about / "METADATA").write_text(OLD_METADATA)
     debian.package()
 
     task = debian.build()
