@@ -8,8 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from cluster_reconciler.actors.runtime.monitors.notices import ProviderNotices
+from cluster_reconciler.executors.provider import Wait
 from cluster_reconciler.executors.providers.common.reporter import KeeperReports, build_wait
-from cluster_reconciler.messages import AttemptIdentity
+from cluster_reconciler.messages import AttemptIdentity, WaitKind
 from tests.kits.cli.in_process import printed_by
 from tests.kits.waiting import until
 from tests.kits.wheels import UV, write_requirements
@@ -74,6 +75,21 @@ def test_a_long_build_of_many_nodes_prints_few_lines():
 
     assert [(event.at - began).seconds for event in events] == [10, 20, 40, 80, 160, 320, 620, 920]
     assert events[0].text == "waits for its Python environment (10s so far: Getting torch)"
+
+
+@pytest.mark.parametrize("kind", [WaitKind.SLOT, WaitKind.CORDONED_SLOT])
+def test_a_long_wait_of_many_nodes_for_a_slot_prints_one_line(kind):
+    began, events, seconds = datetime.now(UTC), [], 0
+    clock = SimpleNamespace(now=lambda: began + timedelta(seconds=seconds))
+    notices = ProviderNotices(clock, print, events.append)
+
+    for seconds in range(0, 1000, 2):
+        wait = Wait(f"a free place ({seconds})", in_line=True, kind=kind)
+        for index in range(3):
+            notices.waits(AttemptIdentity(1, f"w-{index}", 1), wait)
+
+    lines = [event.text for event in events if event.kind == "progress"]
+    assert lines == ["waits for a free place (10)"]
 
 
 def test_progress_does_not_reach_the_driver():

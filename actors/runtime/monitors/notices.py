@@ -22,6 +22,7 @@ from cluster_reconciler.messages.uncoded import wait_kind_of
 
 LONG_S, NEWS_GAP_MAX_S = 10.0, 300.0
 """Work that has lasted LONG_S gets an event whenever its time has doubled, or after the gap."""
+_FOR_SLOT = WaitKind.SLOT, WaitKind.CORDONED_SLOT
 
 
 class ProviderNotices:
@@ -43,6 +44,8 @@ class ProviderNotices:
         self._waits: dict[AttemptIdentity, tuple[Wait, datetime]] = {}
         self._news_at: dict[str, datetime] = {}
         """When each group may get its next event about long work."""
+        self._lacked_slot: set[str] = set()
+        """The groups that have had their one event about a long wait for a slot."""
 
     def warn(self, topic: str, text: str | None) -> None:
         """Show a provider's warning about a topic, or clear it if `text` is None."""
@@ -65,8 +68,13 @@ class ProviderNotices:
                 return
             if wait.kind is None:
                 wait = replace(wait, kind=wait_kind_of(wait.what))
-            self._waits[identity] = wait, now
-            is_news = wait.lasted >= LONG_S and self._takes_turn(identity, wait.lasted, now)
+            since = now
+            if wait.kind in _FOR_SLOT and before and before[0].kind is wait.kind:
+                since = before[1]
+                is_news = self._is_first_long_wait(identity, now - since)
+            else:
+                is_news = wait.lasted >= LONG_S and self._takes_turn(identity, wait.lasted, now)
+            self._waits[identity] = wait, since
         node, attempt = identity.node, identity.attempt
         if is_news:
             text = f"waits for {one_line(wait.what)}"
@@ -80,6 +88,14 @@ class ProviderNotices:
             if is_queued:
                 text, step = queued_text(one_line(wait.what)), Step.QUEUED
             self._publish(ClusterEvent(now, EventKind.STAGE, node, attempt, text, step=step))
+
+    def _is_first_long_wait(self, identity: AttemptIdentity, waited: timedelta) -> bool:
+        """Return whether a wait for a slot gets an event.  Short ones are usual between tasks."""
+        group = group_of(identity.node)
+        if waited.total_seconds() < LONG_S or group in self._lacked_slot:
+            return False
+        self._lacked_slot.add(group)
+        return True
 
     def _takes_turn(self, identity: AttemptIdentity, lasted: float, now: datetime) -> bool:
         """Return whether an event about long work is due.  One node speaks for its group."""
