@@ -82,7 +82,7 @@ class SourceFolder(Struct, frozen=True):
     """A folder of source code that the files name.  Nodes install it from their copy."""
 
     entry: str
-    """Its path and extras, as in `install`."""
+    """The folder's path and extras, as in `install`."""
     bases: tuple[str, ...]
     """The folders at which that path may begin, the likeliest first."""
 

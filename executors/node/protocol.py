@@ -84,7 +84,7 @@ class OwnPackage(TypedDict):
     """One entry of a group's `install`."""
 
     folder: str
-    """Its path from the node's working folder."""
+    """The package's path from the node's working folder."""
     extras: list[str]
     version: str
     """The version from Git, for setuptools-scm and its like, or "".  It is in no digest."""

@@ -89,6 +89,13 @@ def tell_settings(arguments: tuple[str, ...]) -> None:
     """Tell `bin/uv` the variables with which our uv follows pip's settings."""
     from shlex import quote
 
+    env = settings_for(arguments)
+    exports = (f"export {name}={quote(text)}" for name, text in env.items() - os.environ.items())
+    os.write(3, os.fsencode("\n".join(exports)))
+
+
+def settings_for(arguments: tuple[str, ...]) -> dict[str, str]:
+    """Return all variables for a job's call of our uv."""
     from cluster_reconciler.executors.node.environments import installer, mirrors, tools
 
     options = " ".join(arguments)
@@ -98,8 +105,11 @@ def tell_settings(arguments: tuple[str, ...]) -> None:
         elif path.endswith(".py") and "tool.uv.index" in installer.text_of(path):
             options += " --index "
     env = mirrors.for_uv(str(tools.path_of("uv")), tools.home(), "", options)
-    exports = (f"export {name}={quote(text)}" for name, text in env.items() - os.environ.items())
-    os.write(3, os.fsencode("\n".join(exports)))
+    must_keep_lock = "--locked" in arguments or "--check" in arguments or "UV_LOCKED" in env
+    index = env.get("UV_INDEX_URL", "").rpartition("@")[2].rstrip("/")
+    if must_keep_lock and index not in installer.text_of("uv.lock"):
+        del env["UV_INDEX_URL"]  # uv calls a lock of another index outdated.
+    return env
 
 
 def _fit_uv(folder: str) -> None:

@@ -51,9 +51,9 @@ projects = dict()
 def add_projects():
     """Put the folder of each setup.py on the path as old pips did, but behind all packages."""
     for name, folder in projects.items():
-        for path in sys.path[sys.path.index(os.path.dirname(__file__)):]:
-            if is_old_install(path, name.replace("-", "_")):
-                sys.path.remove(path)
+        at = sys.path.index(os.path.dirname(__file__))  # PYTHONPATH comes before, and stays.
+        module = name.replace("-", "_")
+        sys.path[at:] = [path for path in sys.path[at:] if not is_old_install(path, module)]
         if os.path.exists(folder + "/setup.py"):
             sys.path.append(folder)
 

@@ -14,9 +14,12 @@ from typing import TypeVar
 from cluster_reconciler.executors.node.environments import advice, frontend, installer, software
 from cluster_reconciler.executors.node.environments.declared import Need, parsed
 from cluster_reconciler.executors.node.environments.marker import BuildFailed
+from cluster_reconciler.executors.node.environments.pythons import fits
 from cluster_reconciler.executors.node.environments.sites import CONDA_SUFFIXES
 
 _Result = TypeVar("_Result")
+_RELEASE = r"\d+(?:\.\d+){0,2}"
+_PLAIN_RANGE = rf"(,?([<>]=?|[=!~]=){_RELEASE})+"
 _CONFLICT = r"No solution found|conflicting (dependencies|URLs)|Double requirement given"
 _NOT_AVAILABLE = r"network was disabled|in the cache|be downloaded|there is no version of"
 """With these words uv explains that it finds no solution although nothing conflicts."""
@@ -35,13 +38,31 @@ def settled(
             return install("".join(sorted(need.line() for need in needs)))
         except BuildFailed as error:
             names = limited & names_in_conflict(str(error))
-            unmet = {need for need in needs if need.versions and need.name in names}
+            named = (need for need in needs if need.versions and need.name in names)
+            unmet = {need for need in named if not _agrees(need, limits)}
             if not unmet:
                 raise
         for need in sorted(unmet):
             wish = need.line().strip()
             installer.say(f"the dependency {wish} conflicts with `requirements`, which wins")
         needs = (needs - unmet) | {need._replace(versions="") for need in unmet}
+
+
+def _agrees(need: Need, limits: list[Need]) -> bool:
+    """Return whether some version plainly meets both, so that the failure has another cause."""
+    ranges = [one.versions for one in (need, *limits) if one.name == need.name]
+    bounds = re.findall(_RELEASE, ",".join(ranges))
+    candidates = "0", *bounds, *(f"{bound}.1" for bound in bounds), "99999999"
+    return any(all(plainly_allows(one, version) for one in ranges) for version in candidates)
+
+
+def plainly_allows(versions: str, version: str) -> bool:
+    """Return whether a range has a version.  Anything but plain numbers gives False."""
+    release = version.partition("+")[0]
+    if not re.fullmatch(_RELEASE, release) or not re.fullmatch(_PLAIN_RANGE, versions):
+        return False
+    numbers = *map(int, release.split(".")), 0, 0
+    return fits(numbers[:3], versions)
 
 
 def names_in_conflict(error: str) -> set[str]:

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import shutil
 import sys
 from collections.abc import Iterator
@@ -25,6 +24,7 @@ from cluster_reconciler.executors.node.environments import (
     frontend,
     installer,
     layer,
+    limits,
     pythons,
     software,
     workspace,
@@ -47,8 +47,6 @@ from cluster_reconciler.executors.node.environments.sites import CONDA_SUFFIXES
 # ruff: noqa: PLC0415  # A warm host needs none of the code that builds an environment.
 
 _GUESSES_MAX = 3
-_RELEASE = r"\d+(\.\d+){0,2}"
-_PLAIN_RANGE = rf"(,?([<>]=?|[=!~]=){_RELEASE})+"
 
 
 @contextmanager
@@ -167,13 +165,7 @@ def _is_plainly_met(need: Need, present: dict[str, str]) -> bool:
     """Return True if an installed version meets the need, and False also if only pip could tell."""
     if need.extras or need.name not in present:
         return False
-    if not need.versions:
-        return True
-    release = present[need.name].partition("+")[0]
-    if not re.fullmatch(_RELEASE, release) or not re.fullmatch(_PLAIN_RANGE, need.versions):
-        return False
-    numbers = *map(int, release.split(".")), 0, 0
-    return pythons.fits(numbers[:3], need.versions)
+    return not need.versions or limits.plainly_allows(need.versions, present[need.name])
 
 
 def _environment_for(key: str, order: layer.Order, declared: Declared, secrets: list[str]) -> str:

@@ -37,6 +37,7 @@ from cluster_reconciler.executors.node.keeper.python_environment import (
     activate,
     code_of,
     forget,
+    forget_syncs,
     has_setup_ahead,
     inherit,
     is_at_hand,
@@ -280,6 +281,8 @@ class Keeper:
 
     def _enter_environment(self) -> None:
         spec = self._spec
+        if spec.get("is_setup"):
+            forget_syncs(spec["folder"])
         inherit(spec)
         if not is_at_hand(spec):
             with recording_layer(spec) if self._installs else nullcontext():

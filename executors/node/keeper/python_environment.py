@@ -121,6 +121,12 @@ def is_at_hand(spec: Spec) -> bool:
     return has_old_key and spec["environment"].get("is_private", False)
 
 
+def forget_syncs(folder: str) -> None:
+    """Have `uv run` use the environment again, since an edited setup may no longer sync."""
+    with suppress(OSError):
+        os.unlink(os.path.join(folder, SYNCED_FILE))
+
+
 def code_of(spec: Spec, directory: str) -> str:
     """Return the text of the node's commands, and of the scripts that they name."""
     lines = [spec["command"], *spec["verify"]]

@@ -144,6 +144,16 @@ def test_a_declared_range_yields_only_in_a_conflict_which_the_log_names(debian, 
     assert task.log.count("which wins") == 1
 
 
+@pytest.mark.parametrize("allowed", [">=1", "<9"])
+def test_a_range_that_the_file_allows_but_the_index_lacks_fails_the_build(host, allowed):
+    host.package(["tiny>=3"])
+
+    task = host.build(files={"r.txt": f"tiny{allowed}"})
+
+    assert "tiny>=3" in task.error
+    assert "which wins" not in task.log
+
+
 def test_a_version_that_cannot_be_had_is_no_conflict(host):
     host.package(["tiny==2.0"])
     links = wheel(host.folder / "index/quick", "tiny", "1.0").parent
@@ -321,6 +331,8 @@ def test_the_folder_of_a_setup_py_hides_an_old_checkout_but_no_package(debian, c
 
     assert task.says("cd 'the copy'; python scripts/train.py") == "new\nnew\ntiny 2.0"
     assert (old / "lab.egg-info/PKG-INFO").exists()
+    first = "cd 'the copy/scripts'; PYTHONPATH=.. python -c 'import torch' 2>&1 | tail -1"
+    assert task.says(first).startswith("ZeroDivisionError")
 
 
 @pytest.mark.parametrize(

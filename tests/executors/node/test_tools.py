@@ -18,7 +18,8 @@ import pytest
 
 from cluster_reconciler.executors import requirements
 from cluster_reconciler.executors.node.environments import mirrors, tools
-from cluster_reconciler.executors.node.environments.sites import libc
+from cluster_reconciler.executors.node.environments.fittings import settings_for
+from cluster_reconciler.executors.node.environments.sites import TOOLS_VARIABLE, libc
 from cluster_reconciler.executors.node.keeper.python_environment import prepare_build
 from cluster_reconciler.executors.node.machine import activated
 from cluster_reconciler.executors.providers.common.node_spec import _add_environment
@@ -341,6 +342,20 @@ def test_a_jobs_uv_sync_gets_the_locked_version_from_the_mirror_and_stores_no_pa
         assert job_says(walled, "uv sync && .venv/bin/tiny") == "tiny 1.0"
 
     assert output_of(walled.run("grep", "-rl", "hunter22", walled.folder)) == f"{walled.settings}\n"
+
+
+@pytest.mark.parametrize("is_of_mirror", [False, True])
+def test_a_job_that_must_keep_its_lock_gets_the_mirror_only_if_the_lock_has_it(
+    tmp_path, monkeypatch, is_of_mirror
+):
+    mirror = "http://127.0.0.1/mirror"
+    (tmp_path / "uv.lock").write_text(f'registry = "{mirror}"' if is_of_mirror else "")
+    monkeypatch.chdir(tmp_path)
+    variables = {"PIP_INDEX_URL": mirror, "PIP_CONFIG_FILE": os.devnull}
+    monkeypatch.setattr(os, "environ", {**variables, TOOLS_VARIABLE: f"{tmp_path}/tools"})
+
+    assert ("UV_INDEX_URL" in settings_for(("sync", "--locked"))) == is_of_mirror
+    assert settings_for(("sync",))["UV_INDEX_URL"] == mirror
 
 
 def test_the_index_in_a_jobs_file_replaces_that_of_pip(walled):
