@@ -5,6 +5,7 @@
     begun                    dated to the first command's start; older files are not its results
     outputs.json             the declared outputs, and whether they were fetched since the start
     found.json               with a `workdir`: the files that the outputs matched before the start
+    sent.json                the size and mtime of the code and inputs as the command found them
     in-vain                  a fetch has found required results unwritten; see `written.py`
     no-results               a fetch doubts that the outputs hold the results, but fails no job
 
@@ -23,12 +24,12 @@ from contextlib import suppress
 from functools import lru_cache
 
 from cluster_reconciler.executors.node.globs import covers, fits, is_generated, parts_of
-from cluster_reconciler.executors.node.keeper.layer_record import LayerRecord
+from cluster_reconciler.executors.node.keeper.layer_record import LayerRecord, signature
 from cluster_reconciler.executors.node.keeper.life import LIFE_FILE, read_life
 from cluster_reconciler.executors.node.keeper.logs import write_atomically, write_file
 from cluster_reconciler.executors.node.machine import read_file, read_record, workdir_of
 from cluster_reconciler.executors.node.named_tuple import NamedTuple
-from cluster_reconciler.executors.node.trees.delivery import brought
+from cluster_reconciler.executors.node.trees.delivery import SENT_FILE, brought, forget_sent
 from cluster_reconciler.executors.node.trees.listing import (
     Entry,
     Lister,
@@ -447,6 +448,35 @@ def note_start(
             write_atomically(os.path.join(folder, BEGUN), os.fsencode("\0".join(logs)))
         else:
             write_file(os.path.join(folder, BEGUN), b"", 0)
+    with suppress(OSError):  # A full disk must not prevent the start.
+        if is_setup:
+            forget_sent(folder)
+        else:
+            _note_sent(folder)
+
+
+def _note_sent(folder: str) -> None:
+    """Record the state of the delivered files, unless an earlier try has done so.
+
+    The disk is asked, since it may have rounded their times, and a setup may have changed them.
+    """
+    record = os.path.join(folder, SENT_FILE)
+    if os.path.exists(record):
+        return
+    states = {path: _state_of(f"{folder}/work/{path}") for path in _sent(folder)}
+    if states:
+        write_atomically(record, json.dumps(states).encode())
+
+
+def _sent(folder: str) -> set[str]:
+    return {*brought(folder, "code"), *brought(folder, "inputs")}
+
+
+def _state_of(full: str) -> list[int]:
+    """Return the file's size and mtime, or [] if it is gone.  A `chmod` makes no result."""
+    with suppress(OSError):
+        return signature(os.lstat(full))[1:]
+    return []
 
 
 def note_unfetched(folder: str, outputs: Sequence[str]) -> None:
@@ -642,7 +672,7 @@ def _is_glob(pattern: str) -> bool:
 
 
 def left_behind(folder: str, work: str, most: int = NAMED_MAX) -> list[str]:
-    """Return up to `most` files that the command created and that no declared output covers.
+    """Return up to `most` files that the command created or rewrote, and that no output covers.
 
     This never raises, and examines at most 100 000 files.
     """
@@ -669,7 +699,9 @@ def with_made(folder: str, work: str, paths: Sequence[str]) -> list[str]:
             for path in brought(folder, "inputs")
             if not any(covers(glob, path) for glob in outputs)
         )
-        made = {*put_back, *_made(folder, work, 100_000, _declared(folder)["paths"], ())}
+        # Rewritten code is not carried: on the next machine it would hide the user's edits.
+        created = _made(folder, work, 100_000, _declared(folder)["paths"], [*_sent(folder)])
+        made = {*put_back, *created}
         for path in (path for path in made if not f"{path}/".startswith(inputs)):
             with suppress(OSError):
                 info = os.lstat(os.path.join(work, path))
@@ -689,14 +721,21 @@ def _made(
     with suppress(OSError):
         begun = os.stat(os.path.join(folder, BEGUN)).st_mtime
         patterns = [*outputs, ".call-modules/**/*.py"]  # `call.py` unpacks these for a function.
-        known = {*brought(folder, "code"), *brought(folder, "inputs"), *safe}
+        sent = _sent(folder)
+        states = read_record(folder, SENT_FILE)
+        known = set(safe)
         known.update(map(os.path.normpath, os.fsdecode(_read(folder, BEGUN)).split("\0")))
         layer = LayerRecord(folder)
         known.update(path for path in layer.files if layer.is_built(work, path))
         prefix = len(os.path.join(work, ""))
         for _, entry in zip(range(100_000), _own_files(work)):
             path = entry.path[prefix:]
-            is_new = path not in known and entry.stat().st_mtime >= begun
+            if path in known:
+                continue
+            if path in states:
+                is_new = states[path] != _state_of(entry.path)
+            else:
+                is_new = path not in sent and entry.stat().st_mtime >= begun
             if is_new and not any(covers(pattern, path) for pattern in patterns):
                 created.append(path)
                 if len(created) == most:
@@ -708,6 +747,8 @@ def _own_files(path: str) -> Iterator[os.DirEntry[str]]:
     entries = sorted(os.scandir(path), key=lambda entry: entry.name)
     yield from (entry for entry in entries if entry.is_file(follow_symlinks=False))
     for entry in entries:
+        if entry.name == ".pytest_cache":  # In `is_generated`, it would change digests of copies.
+            continue
         if entry.is_dir(follow_symlinks=False) and not is_generated(entry.path):
             with suppress(OSError):
                 yield from _own_files(entry.path)

@@ -147,15 +147,22 @@ def kept_lines(folders: Sequence[str]) -> list[str]:
 
     A long list of folders is summarized in a single line.
     """
+    parents = {folder.rpartition("/")[0] for folder in folders}
+    newest = ""
+    if len(parents) < len(folders):  # Moving a folder there has set its ctime.
+        newest = "; `ls -ltc` in the parent folder lists the newest first"
     if len(folders) > KEPT_NAMED_MAX:
         where = f"{len(folders)} folders: {some(folders, KEPT_NAMED_MAX)}"
         advice = f"copy what you need{_how_to_copy(folders[0])}, then remove them"
-        return [f"outputs that were not fetched are kept in {where}; {advice}"]
-    return [
+        return [f"outputs that were not fetched are kept in {where}; {advice}{newest}"]
+    lines = [
         f"outputs that were not fetched are kept in {folder}; "
         f"copy what you need{_how_to_copy(folder)}, then remove it"
         for folder in folders
     ]
+    if newest:
+        lines[-1] += newest
+    return lines
 
 
 def _how_to_copy(folder: str) -> str:

@@ -41,6 +41,8 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.node.trees.listing import Entry, Tree
 
 CODE, INPUTS = "code", "inputs"
+SENT_FILE = "sent.json"
+"""The record of the delivered files as the command has found them.  See `files.note_start`."""
 _FICLONE = 0x40049409
 _NO_LINKS = errno.EPERM, errno.ENOTSUP, errno.ENOSYS, errno.EXDEV, errno.EMLINK
 
@@ -55,6 +57,12 @@ def delivered(folder: str, kind: str = CODE) -> str:
 def brought(folder: str, kind: str) -> list[str]:
     """Return the paths in the working folder that were delivered as `kind` ("code" or "inputs")."""
     return os.fsdecode(read_file(os.path.join(folder, f"{kind}.list"))).split("\0")[:-1]
+
+
+def forget_sent(folder: str) -> None:
+    """Discard `SENT_FILE`, because something other than the command will change those files."""
+    with suppress(FileNotFoundError):
+        os.unlink(os.path.join(folder, SENT_FILE))
 
 
 def unchanged_files(folder: str, work: str, kind: str) -> set[Entry]:
@@ -154,6 +162,8 @@ def deliver(
     for outdated in f"{record}.name", f"{record}.entries":
         if os.path.lexists(outdated):  # Replacing a file makes ext4 write it to the disk at once.
             write_atomically(outdated, b"")
+    if kind in {CODE, INPUTS}:
+        forget_sent(folder)
     if gone := earlier.difference(entry.path for entry in tree.entries):
         _take_back(os.path.realpath(work), gone)
     others = _folders_of_others(folders, work, earlier)

@@ -150,10 +150,10 @@ def test_files_that_a_job_created_are_chosen_for_fetching_newest_first_up_to_a_s
     work.mkdir()
     (tmp_path / "code.list").write_text("train.py\0")
     (tmp_path / "inputs.list").write_text("restored\0")
-    files.note_start(str(tmp_path), ["model.pt"])
     for age, (name, size) in enumerate({"train.py": 1, "new": 6, "old": 6, "restored": 1}.items()):
         (work / name).write_bytes(bytes(size))
         os.utime(work / name, (0, 2**32 - age))
+    files.note_start(str(tmp_path), ["model.pt"])
     monkeypatch.setattr(files, "CARRIED_MAX", 10)
 
     paths = files.with_made(str(tmp_path), str(work), ["model.pt", ALL_MADE])

@@ -8,7 +8,7 @@ import pytest
 
 from cluster_reconciler.executors.code import tree_in
 from cluster_reconciler.executors.node.directories import NodeDirectories
-from cluster_reconciler.executors.node.files import note_start
+from cluster_reconciler.executors.node.files import left_behind, note_start
 from cluster_reconciler.executors.node.keeper.life import LIFE_FILE
 from cluster_reconciler.executors.node.task_directories import begin_turn
 from cluster_reconciler.executors.node.trees.delivery import deliver, delivered
@@ -197,3 +197,54 @@ def test_a_tasks_outputs_are_saved_exactly_once_even_if_cleaning_its_work_folder
 
     assert files_in(kept)["model"] == "weights\n"
     assert [*machine.directories.kept()] == [kept]
+
+
+@pytest.mark.parametrize(
+    ("line", "kept"),
+    [
+        ("printf result >src/train.py", {"src/train.py": "result"}),
+        (
+            "printf result >a; touch -t 200101010000 a; mv a src/train.py",
+            {"src/train.py": "result"},
+        ),
+        ("chmod +x src/train.py", None),
+        ("mkdir .pytest_cache; echo x >.pytest_cache/README.md", None),
+    ],
+)
+def test_a_copied_file_is_kept_if_any_try_has_rewritten_it(tmp_path, line, kept):
+    machine = Machine(tmp_path)
+    machine.begin(2, line)
+    machine.begin(2)
+    life = {"number": 2, "digest": "", "boot": "", "may_end": True, "end": {"code": 0}}
+    machine.directories.write("m/task-2", LIFE_FILE, life)
+
+    folder = machine.end(2, keep=True).get("kept")
+
+    assert (folder and files_in(folder)) == kept
+
+
+def test_new_code_and_a_time_that_the_disk_has_rounded_are_no_results(tmp_path):
+    machine = Machine(tmp_path)
+    machine.begin(1)
+    folder = machine.directories.folder("m/task-1")
+
+    (machine.project / "src/train.py").write_text("edited")
+    machine.bring_code("m/task-1")
+    assert not left_behind(folder, str(machine.work))
+    rounded = int((machine.work / "src/train.py").stat().st_mtime) + 2
+    os.utime(machine.work / "src/train.py", (rounded, rounded))
+    machine.begin(1)
+
+    assert not machine.end(1)["lost"]
+
+
+def test_a_copied_file_that_a_later_setup_changes_is_no_result(tmp_path):
+    machine = Machine(tmp_path)
+    folder = machine.directories.folder("m")
+    note_start(folder, [])
+
+    note_start(folder, [], is_setup=True)
+    machine.run("echo patch >>src/train.py")
+    note_start(folder, [])
+
+    assert "src/train.py" not in left_behind(folder, str(machine.work))

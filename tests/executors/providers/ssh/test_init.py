@@ -72,3 +72,10 @@ def test_only_a_folder_on_a_host_gets_a_command_and_a_terminal_does_not_break_it
     with open(master), open(slave) as terminal:
         assert f"`scp -r gpu1:{'/long' * 30} ~/`" in fitted(remote, terminal)
     assert "scp" not in str(others)
+
+
+@pytest.mark.parametrize(("count", "hints"), [(0, 0), (1, 0), (2, 1), (20, 1)])
+def test_several_kept_folders_come_with_one_hint_at_the_newest(count, hints):
+    lines = kept_lines([f"gpu1:/kept/cr-w-0-{number}" for number in range(count)])
+
+    assert str(lines).count("the newest first") == hints
