@@ -12,6 +12,7 @@ from cluster_reconciler.executors.node.environments import (
     frontend,
     installer,
     layer,
+    lending,
     limits,
     pip_uv,
     software,
@@ -45,6 +46,7 @@ def build_for_layer(folder: str, order: layer.Order, declared: Declared) -> None
             requested = _install_together(folder, order, declared)
     for need in declared.needs:
         requested |= {need.name, f"conda:{need.name}"}
+    lending.withhold(folder, declared.names)
     layer.prepare(folder, declared.names)
     software.write_report(folder, installer.python_version(folder), requested)
 
