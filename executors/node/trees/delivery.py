@@ -159,11 +159,7 @@ def deliver(
     record = os.path.join(folder, kind)
     earlier, same = set(brought(folder, kind)), unchanged_files(folder, work, kind)
     folders = [entry for entry in tree.entries if stat.S_ISDIR(entry.mode)]
-    for outdated in f"{record}.name", f"{record}.entries":
-        if os.path.lexists(outdated):  # Replacing a file makes ext4 write it to the disk at once.
-            write_atomically(outdated, b"")
-    if kind in {CODE, INPUTS}:
-        forget_sent(folder)
+    _outdate_records(folder, kind)
     if gone := earlier.difference(entry.path for entry in tree.entries):
         _take_back(os.path.realpath(work), gone)
     others = _folders_of_others(folders, work, earlier)
@@ -187,6 +183,15 @@ def deliver(
         with suppress(OSError):  # This record only speeds up the next delivery.
             write_atomically(f"{record}.entries", b"".join(packed(tree.entries)))
     write_atomically(f"{record}.name", os.fsencode(name))
+
+
+def _outdate_records(folder: str, kind: str) -> None:
+    record = os.path.join(folder, kind)
+    for outdated in f"{record}.name", f"{record}.entries":
+        if os.path.lexists(outdated):  # Replacing a file makes ext4 write it to the disk at once.
+            write_atomically(outdated, b"")
+    if kind in {CODE, INPUTS}:
+        forget_sent(folder)
 
 
 def _folders_of_others(folders: list[Entry], work: str, earlier: set[str]) -> set[str]:
