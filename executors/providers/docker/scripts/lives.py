@@ -23,6 +23,7 @@ And in `KEPT`:
 - `before`: the working folder's files before the command first ran.
 - `found`: the files that `results` matched then, each as `./PATH`.  `/GLOB` follows those of an
   entry that was listed completely.
+- `states`: what `file_states` printed before the first try since the last upload or setup.
 - `recipe`: a hash of the latest command and its code.  When it changes, `found` is listed again.
 
 The container is not restarted for a life, because that could change its address.  The files in
@@ -206,6 +207,11 @@ def listing(mounts: Iterable[str]) -> str:
     return _LIST.replace("|$2", "".join(f"|{quote(f'/{mount}/')}" for mount in mounts))
 
 
+def file_states(mounts: Iterable[str]) -> str:
+    """Return shell code that prints "SIZE MTIME/PATH" for each listed file, if the image can."""
+    return f"({listing(mounts)}) | TZ=UTC0 xargs -0 stat -c '%s %y/%n' --"
+
+
 def _find_files(globs: Iterable[str]) -> str:
     """Return shell code that prints the content of `found`."""
     lines = [_FIND_FILES, "printf '\\000'"]
@@ -235,9 +241,11 @@ def start(
         lines += [_CLEAR_SHM, _FORGET_SHM if is_setup else _NOTE_SHM]
     before = f"{KEPT}/before"
     found = f"{KEPT}/found"
+    states = f"{KEPT}/states"
     if is_setup:
-        lines += [f"true >{before}; true >{found}"]
+        lines += [f"true >{before}; true >{found}; true >{states}"]
     else:
+        lines += [f"[ -s {states} ] || {file_states(mounts)} >{states}"]
         lines += [f"[ -s {before} ] || {{ printf '\\000'; {listing(mounts)}; }} >{before}"]
         noted = f"{KEPT}/recipe"
         recipe = quote(spec.get("recipe", ""))

@@ -377,7 +377,7 @@ def _entries(disk: Disk, name: str) -> list[str]:
 
 
 def left_behind(disk: Disk) -> list[str]:
-    """List the files that the container's command created but that were not fetched as outputs.
+    """List the files that the container's command created or rewrote, and that no output covers.
     The list may be incomplete.
     """
     with suppress(ProviderError):
@@ -386,10 +386,28 @@ def left_behind(disk: Disk) -> list[str]:
             return []
         now = disk.run(lives.listing(disk.mounts_in_folder()), LISTING_S) or b""
         known = set(before.data.split(b"\0"))
-        if not (new := [fsdecode(path) for path in now.split(b"\0") if path not in known]):
-            return []
-        patterns = _entries(disk, "owed")[1:]
+        new = [fsdecode(path) for path in now.split(b"\0") if path not in known]
         brought = {path for upload in uploaded(disk).values() for path in upload["paths"]}
         new = [path for path in new if path not in brought]
+        with suppress(ProviderError):  # The new files count in any case.
+            new += _rewritten(disk, brought)
+        if not new:
+            return []
+        patterns = _entries(disk, "owed")[1:]
         return [path for path in new if not any(covers(pattern, path) for pattern in patterns)]
     return []
+
+
+def _rewritten(disk: Disk, paths: set[str]) -> list[str]:
+    """Return the `paths` whose size or mtime the command has changed.  Raises ProviderError."""
+    note = disk.note("states") if paths else None
+    if note is None:
+        return []
+    before = _states_in(note.data)
+    now = _states_in(disk.run(lives.file_states(disk.mounts_in_folder()), LISTING_S) or b"")
+    return sorted(path for path in paths.intersection(before, now) if before[path] != now[path])
+
+
+def _states_in(printed: bytes) -> dict[str, str]:
+    lines = (line.partition("/") for line in fsdecode(printed).split("\n")[:-1])
+    return {path: state for state, _, path in lines}

@@ -261,6 +261,7 @@ class Uploader:
         return {item.path: "" for item in guarded} | {file.path: _line_of(file) for file in files}
 
     def _send(self, tree: Tree, lacking: set[str]) -> None:
+        self._disk.keep({"states": b""})  # What we change must not pass for the command's work.
         entries = [item for item in tree.entries if item.path in lacking]
         self._done = TransferProgress()
         self._done.begin(entries, {n: 0 for n, item in enumerate(entries) if item.size})

@@ -320,6 +320,44 @@ def test_fetching_from_a_container_expands_globs_and_resolves_links(make, engine
     assert os.readlink(tmp_path / "out/old/in") == "mine"
 
 
+@pytest.mark.parametrize("shell", EACH_SHELL)
+def test_a_container_is_kept_if_any_try_has_rewritten_a_copied_file(make, engine, tmp_path, shell):
+    image = engine.add_image(f"localhost/with:{shell}", root_files(shell))
+    app = write(tmp_path / "app", {"-sub/the result": "old"})
+    snapshot = code.snapshot(app, tmp_path / "code")
+    node = Lives(make(user="1234"), image=image)
+    node.live(LifeSpec(1, code=snapshot), "printf new >'-sub/the result'; false").end()
+    assert node.live(LifeSpec(2, code=snapshot), "true").end().is_success
+
+    node.destroy()
+
+    assert len(node.provider.kept_of(1)) == 1
+
+
+@pytest.mark.parametrize("changer", ["setup", "upload"])
+def test_no_container_is_kept_for_copied_files_that_the_command_has_not_rewritten(
+    make, tmp_path, warnings, changer
+):
+    app = write(tmp_path / "app", dict.fromkeys(["changed", "script", "removed", "future"], "1"))
+    os.utime(app / "future", (4e9, 4e9))
+    snapshot = code.snapshot(app, tmp_path / "code")
+    node = Lives(make(user="1234"))
+    node.live(LifeSpec(1, code=snapshot), "false").end()
+    if changer == "setup":
+        life = LifeSpec(2, code=snapshot, is_setup=True)
+        line = "echo 22 >changed"
+        assert node.live(life, line, lifecycle={"setup": line}).end().is_success
+    else:
+        snapshot = code.snapshot(write(app, {"changed": "22"}), tmp_path / "code")
+    command = "grep 22 changed && chmod +x script && rm removed"
+    assert node.live(LifeSpec(3, code=snapshot), command).end().is_success
+
+    node.destroy()
+
+    assert not node.provider.kept_of(1)
+    assert not warnings
+
+
 def test_a_code_update_skips_files_that_are_unchanged_in_the_container(make, tmp_path, monkeypatch):
     names = "kept", "edited", "changed there", "removed there", "linked"
     app = write(tmp_path / "app", dict.fromkeys(names, "1"))
