@@ -110,6 +110,19 @@ def test_uv_sync_and_uv_run_work_and_leave_the_shared_environment_alone(user):
     assert seen(user) == {"w": "1.0 login"}
 
 
+def test_uv_run_returns_to_the_environment_once_an_edited_setup_no_longer_syncs(user):
+    (user.folder / "code/pyproject.toml").write_text(PROJECT)
+    write(user, w='setup = "uv sync --offline"\ncommand = "touch ~/runs; exec sleep 300"')
+    user("up -d")
+    until((user.folder / "runs").exists, takes_s=20)
+
+    write(user, w=f'setup = "test -d .venv"\ncommand = "uv run {REPORT}"')
+    user("apply --yes")
+    user("wait")
+
+    assert seen(user) == {"w": "1.0 login"}
+
+
 def test_a_host_without_uv_needs_an_index_only_for_a_job_that_calls_it(user):
     # given a host without uv, and an index without it
     (user.folder / ".local/bin/uv").unlink()
