@@ -77,9 +77,9 @@ async def kept_on(link: Link) -> dict[str, dict[str, str]]:
     """Ask a host which folders it has kept from removed nodes because their outputs were never
     fetched.
 
-    Return a map from each folder's path to the tags that identify its node.  It is empty if the
-    host does not answer.
+    Return a map from each folder's path to the tags that identify its node.  If the host does not
+    answer in time, it has the folders that the host has named before.
     """
     with suppress(ProviderError):
         return dict((await link.ask_within(ANSWER_S, "kept"))["folders"])
-    return {}
+    return dict(link.kept)

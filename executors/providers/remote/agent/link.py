@@ -165,6 +165,8 @@ class Link:
         self._urged = asyncio.Event()
         self.down_since = monotonic()
         self.fault: Fault | None = None
+        self.kept: dict[str, dict[str, str]] = {}
+        """The folders that the machine has kept when we removed a node, with that node's tags."""
         self.machine: Message = {}
         """The details that the machine reported at the latest connection, such as its boot id and
         address.  Empty before the first connection.

@@ -377,7 +377,7 @@ class RemoteNode:
             raise MachineSpoiled(str(error)) from error
         if done is None or "left" in done:
             raise MachineSpoiled(done["left"] if done else no_answer(self.link))
-        self.link.warn_of_kept(done)
+        self._note_kept(done)
         if done.get("has_notice"):
             raise MachineSpoiled("its cloud is taking it back")
         self._is_inherited, self.is_leaving = False, threading.Event()
@@ -551,8 +551,13 @@ class RemoteNode:
         # On a shared disk, the removal is tried again from the login host.
         if not (self.is_removed or self.link.settings.shares_disk):
             logger.warning("{}: {}; remove it by hand", self.link.name, done["left"])
-        self.link.warn_of_kept(done)
+        self._note_kept(done)
         return list(done.get("lost", ()))
+
+    def _note_kept(self, removed: Message) -> None:
+        if "kept" in removed:
+            self.link.kept[removed["kept"]] = dict(self._tags)
+        self.link.warn_of_kept(removed)
 
     async def _remove(self, name: str) -> Message | None:
         self.is_leaving.set()

@@ -9,7 +9,7 @@ import signal
 import subprocess
 import sys
 import threading
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
@@ -339,6 +339,28 @@ def test_a_fetch_that_fails_on_an_unreadable_output_succeeds_once_the_permission
     assert job.fetch(tmp_path / "outputs/w-0") == Fetched(2, 4)
     assert read(tmp_path / "outputs/w-0") == {"out/good": "1\n", "out/bad": "2\n"}
     job.destroy()
+
+
+def test_a_kept_folder_is_named_at_the_end_even_if_its_host_is_too_busy_to_answer(lab, provider):
+    def send(pid, number):
+        with suppress(ProcessLookupError):
+            os.kill(pid, number)
+
+    host = lab.host()
+    ssh = provider()
+    job = Job(ssh, ("model",))
+    job.start(1, f"echo weights > model; {SLEEP}").wait_joined()
+    await_commands([host], [1])
+    job.destroy()
+    [kept] = host.home.glob("**/kept/cr-*")
+
+    with ExitStack() as stack:
+        for pid in host.processes():
+            stack.callback(send, pid, signal.SIGCONT)
+            send(pid, signal.SIGSTOP)
+        named = ssh.kept_of(job.identity.run_id)
+
+    assert named == [f"{host.name}:{kept}"]
 
 
 def test_outputs_of_a_node_abandoned_on_an_unreachable_host_are_kept_when_the_host_returns(
