@@ -133,20 +133,12 @@ class Link:
         """
         self.heard = asyncio.Event()
         """An event that is set once the machine's sshd has answered."""
-        self.dialer: Dialer | CommandDialer
         self.is_relayed = isinstance(address, CommandAddress) and address.is_relayed
         self.is_ending = False
         """Whether the machine has reported that it is being shut down.  The machine then waits for
         this connection to close.
         """
-        if isinstance(address, CommandAddress):
-            self.name = address.name or address.peer_host
-            leave = self._leave(settings.unattended or HANG_UP_S)
-            will = encoded(leave).decode() if self.is_relayed else ""
-            self.dialer = CommandDialer(address, settings.python, settings.ssh_config, will)
-        else:
-            self.name = host_text(address)
-            self.dialer = Dialer(address, settings.ssh_config, self.heard.set)
+        self.name, self.dialer = self._name_and_dialer(address, settings)
         self._python = python_line(settings.python)
         self.lacks_python = False
         """Whether the first connection has failed because Python is missing or too old."""
@@ -311,6 +303,16 @@ class Link:
         self._send(self._leave(self.settings.unattended))
         self._task.cancel()
         await asyncio.wait([self._task])
+
+    def _name_and_dialer(
+        self, address: Address, settings: LinkSettings
+    ) -> tuple[str, Dialer | CommandDialer]:
+        if not isinstance(address, CommandAddress):
+            return host_text(address), Dialer(address, settings.ssh_config, self.heard.set)
+        leave = self._leave(settings.unattended or HANG_UP_S)
+        will = encoded(leave).decode() if self.is_relayed else ""
+        dialer = CommandDialer(address, settings.python, settings.ssh_config, will)
+        return address.name or address.peer_host, dialer
 
     def _leave(self, seconds: float) -> Message:
         """Build the goodbye message to the machine, which lets its nodes run for `seconds` after we
