@@ -105,9 +105,10 @@ def settings_for(arguments: tuple[str, ...]) -> dict[str, str]:
         elif path.endswith(".py") and "tool.uv.index" in installer.text_of(path):
             options += " --index "
     env = mirrors.for_uv(str(tools.path_of("uv")), tools.home(), "", options)
-    must_keep_lock = "--locked" in arguments or "--check" in arguments or "UV_LOCKED" in env
+    must_keep_lock = "--locked" in arguments or env.get("UV_LOCKED") in {"1", "true"}
+    lock = installer.text_of("uv.lock")
     index = env.get("UV_INDEX_URL", "").rpartition("@")[2].rstrip("/")
-    if must_keep_lock and index not in installer.text_of("uv.lock"):
+    if must_keep_lock and lock and index not in lock:
         del env["UV_INDEX_URL"]  # uv calls a lock of another index outdated.
     return env
 

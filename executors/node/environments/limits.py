@@ -19,7 +19,9 @@ from cluster_reconciler.executors.node.environments.sites import CONDA_SUFFIXES
 
 _Result = TypeVar("_Result")
 _RELEASE = r"\d+(?:\.\d+){0,2}"
-_PLAIN_RANGE = rf"(,?([<>]=?|[=!~]=){_RELEASE})+"
+_PLAIN_RANGE = rf"(,?([<>]=?|[=!~]=){_RELEASE}(\.\*)?)+"
+_ONE_VERSION = r"(==[^*,]+)?"
+"""Matches a limit that pins a version, or that allows only the installed one."""
 _CONFLICT = r"No solution found|conflicting (dependencies|URLs)|Double requirement given"
 _NOT_AVAILABLE = r"network was disabled|in the cache|be downloaded|there is no version of"
 """With these words uv explains that it finds no solution although nothing conflicts."""
@@ -39,7 +41,7 @@ def settled(
         except BuildFailed as error:
             names = limited & names_in_conflict(str(error))
             named = (need for need in needs if need.versions and need.name in names)
-            unmet = {need for need in named if not _agrees(need, limits)}
+            unmet = {need for need in named if contradicts(need, limits)}
             if not unmet:
                 raise
         for need in sorted(unmet):
@@ -48,12 +50,17 @@ def settled(
         needs = (needs - unmet) | {need._replace(versions="") for need in unmet}
 
 
-def _agrees(need: Need, limits: list[Need]) -> bool:
-    """Return whether some version plainly meets both, so that the failure has another cause."""
-    ranges = [one.versions for one in (need, *limits) if one.name == need.name]
-    bounds = re.findall(_RELEASE, ",".join(ranges))
-    candidates = "0", *bounds, *(f"{bound}.1" for bound in bounds), "99999999"
-    return any(all(plainly_allows(one, version) for one in ranges) for version in candidates)
+def contradicts(need: Need, limits: list[Need]) -> bool:
+    """Return whether the limits rule the need out.  In doubt they do not, so the build fails."""
+    allowed = [limit.versions for limit in limits if limit.name == need.name]
+    ranges = [need.versions, *allowed]
+    if not all(re.fullmatch(_PLAIN_RANGE, one) for one in ranges):
+        return any(re.fullmatch(_ONE_VERSION, one) for one in allowed)
+    candidates = [(0, 0, 0)]
+    for major, minor, patch in map(_numbers, re.findall(_RELEASE, ",".join(ranges))):
+        candidates.append((major, minor, patch))
+        candidates += (major, minor, patch + 1), (major, minor + 1, 0), (major + 1, 0, 0)
+    return not any(fits(version, ",".join(ranges)) for version in candidates)
 
 
 def plainly_allows(versions: str, version: str) -> bool:
@@ -61,8 +68,11 @@ def plainly_allows(versions: str, version: str) -> bool:
     release = version.partition("+")[0]
     if not re.fullmatch(_RELEASE, release) or not re.fullmatch(_PLAIN_RANGE, versions):
         return False
-    numbers = *map(int, release.split(".")), 0, 0
-    return fits(numbers[:3], versions)
+    return fits(_numbers(release), versions)
+
+
+def _numbers(release: str) -> tuple[int, ...]:
+    return (*map(int, release.split(".")), 0, 0)[:3]
 
 
 def names_in_conflict(error: str) -> set[str]:

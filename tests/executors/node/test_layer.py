@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler.executors.node.environments import choice, limits
+from cluster_reconciler.executors.node.environments.declared import parsed
 from cluster_reconciler.executors.node.environments.pythons import clauses_of_poetry, fits
 from tests.kits.layer_host import LayerHost, offer_quick_backend, offer_setuptools
 from tests.kits.node_python import node_python
@@ -144,11 +145,22 @@ def test_a_declared_range_yields_only_in_a_conflict_which_the_log_names(debian, 
     assert task.log.count("which wins") == 1
 
 
-@pytest.mark.parametrize("allowed", [">=1", "<9"])
-def test_a_range_that_the_file_allows_but_the_index_lacks_fails_the_build(host, allowed):
+def test_only_a_pin_or_a_disjoint_range_contradicts_a_dependency():
+    def contradicts(pair):
+        need, limit = (parsed(f"tiny{versions}") for versions in pair.split(" "))
+        return limits.contradicts(need, [limit])
+
+    disjoint = ">=2 <2", "==3.* ~=2.1", "==1 ==2", ">=3.0rc1 ==2.0+cpu", ">=2 "
+    possible = ">2.0.1 <9", "==3.* <9", ">=3.0rc1 <9", ">=4.5.5.64 >=1", ">2 <2.1", "<3 ==2"
+
+    assert all(map(contradicts, disjoint))
+    assert not any(map(contradicts, possible))
+
+
+def test_a_range_that_the_file_allows_but_the_index_lacks_fails_the_build(host):
     host.package(["tiny>=3"])
 
-    task = host.build(files={"r.txt": f"tiny{allowed}"})
+    task = host.build(files={"r.txt": "tiny<9"})
 
     assert "tiny>=3" in task.error
     assert "which wins" not in task.log

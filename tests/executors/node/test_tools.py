@@ -349,7 +349,7 @@ def test_a_job_that_must_keep_its_lock_gets_the_mirror_only_if_the_lock_has_it(
     tmp_path, monkeypatch, is_of_mirror
 ):
     mirror = "http://127.0.0.1/mirror"
-    (tmp_path / "uv.lock").write_text(f'registry = "{mirror}"' if is_of_mirror else "")
+    (tmp_path / "uv.lock").write_text(f'registry = "{mirror}"' if is_of_mirror else "version = 1")
     monkeypatch.chdir(tmp_path)
     variables = {"PIP_INDEX_URL": mirror, "PIP_CONFIG_FILE": os.devnull}
     monkeypatch.setattr(os, "environ", {**variables, TOOLS_VARIABLE: f"{tmp_path}/tools"})
