@@ -184,7 +184,7 @@ def test_an_unreachable_channel_on_slurm_names_the_key_once(tmp_path, monkeypatc
     monkeypatch.setenv("CLUSTER_RECONCILER_TOOLS", f"{tmp_path}/tools")
 
     with pytest.raises(BuildFailed, match="index was not reached") as failure:
-        conda._create(f"{tmp_path}/made", ["lab"], ["greet"])
+        conda.create(f"{tmp_path}/made", ["lab"], ["greet"])
 
     assert str(failure.value).count("build_on_login") == 1
 

@@ -63,6 +63,7 @@ def build(folder: str, name: str, flags: str) -> set[str]:
         packages = [*packages, "pip"]
     create(folder, wanted["channels"], packages)
     _save_channel_names(folder, wanted["channels"], packages)
+    os.environ.update(_SETTINGS)  # For pip.
     variables = _save_variables(folder, wanted["variables"])
     launcher = _write_launcher(folder)
     if wanted["pip"]:
@@ -112,8 +113,8 @@ def _arguments(installer: str, channels: list[str], packages: list[str]) -> list
 
 def create(folder: str, channels: list[str], packages: list[str]) -> None:
     """Install conda's packages.  Raises BuildFailed."""
-    os.environ.update(_SETTINGS)
     installer, env = tools.provide_conda(channels)
+    env.update(_SETTINGS)
     if {*channels} <= {"nodefaults"} and _lacks_channels(installer, env):
         channels = ["conda-forge", *channels]
     arguments = _arguments(installer, channels, packages)
