@@ -79,8 +79,7 @@ def _verdict(needed: str) -> tuple[str, str, str]:
         return "ok", f"there is {found}", ""
     has_pip = find_spec("pip") or find_spec("ensurepip")
     if not has_pip and not tools.find_uv():
-        cause, _, advice = tools.NO_INSTALLER.format(sys.executable).rpartition("; ")
-        return "error", cause, advice
+        return "error", tools.LACKS_INSTALLERS.format(sys.executable), tools.GET_AN_INSTALLER
     if needed == "pip":
         return "ok", f"{sys.executable} has pip", ""
     package = "py-rattler" if needed == "micromamba" else needed

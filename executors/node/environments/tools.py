@@ -26,7 +26,9 @@ from cluster_reconciler.executors.node.environments.sites import (
     uv_folders,
 )
 
-NO_INSTALLER = "{} has no pip and the machine no uv; install uv or python3-venv there"
+LACKS_INSTALLERS = "{} has no pip and the machine no uv"
+GET_AN_INSTALLER = "install uv or python3-venv there"
+NO_INSTALLER = f"{LACKS_INSTALLERS}; {GET_AN_INSTALLER}"
 INSTALL = "install", "--disable-pip-version-check", "--no-input", "--no-user"
 USUAL_PLACES = "~/.local", "~/miniforge3", "~/miniconda3", "~/anaconda3", "/opt/conda"
 """The installations of conda that the PATH of a login without a terminal often lacks."""
