@@ -53,10 +53,15 @@ def test_two_gangs_deadlocked_over_machines_both_finish_after_one_releases_its_m
 
         # then both get their turn, and go on from what they had saved, although it is no output
         assert up.outer.wait(400) == 0 and not alice.left()
-        assert "so it gives back those of" in (log := alice.log.read_text())
-        # Only the first members had files on the machines that were given back.
-        assert not re.search("[ab]-0: .* were removed with", log)
+        log = alice.log.read_text()
+        assert "so it gives back those of" in log
         for name in "ab":
+            # The checkpoint is named as removed at the end, and not when a machine is given back.
+            # One of the gangs may give none back.
+            before, _, after = log.rpartition(f"the gang {name} asks again")
+            removed = rf"{name}-\d: .* were removed with its working folder \(checkpoint\)"
+            assert not re.search(f"{name}-0: .* were removed with", before)
+            assert re.search(removed, after)
             assert (alice.folder / f"outputs/{name}-0/result").read_text() == "1\n2\n"
 
 
