@@ -7,7 +7,7 @@ from cluster_reconciler import decider as d
 from cluster_reconciler import messages as m
 from cluster_reconciler.actors.testing import words
 from cluster_reconciler.actors.testing.words import T0, shape
-from cluster_reconciler.decider.limits import gate_of
+from cluster_reconciler.decider.limits import Gate, Limit, gate_of
 from tests.kits.decider.broken.addresses import (
     BROKEN_ADDRESSES,
     DESIRED,
@@ -93,7 +93,7 @@ def test_a_cluster_is_not_converged_while_a_node_still_uses_the_old_address_of_a
 
 def test_the_concurrent_repair_limit_does_not_apply_to_a_lost_node_whose_dependency_is_also_down():
     lost = d.observe(RUNNING, m.NodeLost("gone"), T0, words.NO_JITTER)
-    assert gate_of(action(READY, lost), lost, lost.record.desired) == ("w", None)
+    assert gate_of(action(READY, lost), lost, lost.record.desired) == Gate(Limit.REPAIRS, "w")
     assert gate_of(action(DOWN, lost), lost, lost.record.desired) is None
 
 

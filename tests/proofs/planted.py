@@ -13,6 +13,7 @@ from cluster_reconciler.actors.driver.outputs import Tell, WakeAt
 from cluster_reconciler.decider import Insert, Restart, expire
 from cluster_reconciler.decider.addresses import awaited
 from cluster_reconciler.decider.folding.failures import count_failure
+from cluster_reconciler.decider.limits import Gate, Limit
 from cluster_reconciler.executors.operations.provisioner import HeldResource
 from cluster_reconciler.messages import EffectError, NodeLost, NodeMissing, RunPass
 from cluster_reconciler.messages import OperationKind as Kind
@@ -42,7 +43,7 @@ def _answers(value):
 
 def _one_place_more(right, gate, *values):
     """The invariant checks nothing, so the simulation's own law must find it."""
-    return right(gate, *values) + (gate[1] == "change") if isinstance(gate, tuple) else None
+    return right(gate, *values) + (gate.limit is Limit.CHANGES) if isinstance(gate, Gate) else None
 
 
 def _keep_old_backoff(right, node, now, retry):
@@ -162,7 +163,7 @@ FAULTS = {
     ),
     "all lost nodes are repaired at once": (
         "decider.reconcile:slots_of decider.incremental:slots_of",
-        lambda right, gate, *more: right(gate, *more) if gate[1] is not None else 1_000,
+        lambda right, gate, *more: 1_000 if gate.limit is Limit.REPAIRS else right(gate, *more),
     ),
     "a new address restarts nobody": (
         (

@@ -44,7 +44,7 @@ def stop_nothing(put):
 
 def give_one_place_more(put):
     def wrong(gate, *values, right=limits.slots_of):
-        return right(gate, *values) + (gate[1] == limits.PARALLEL)
+        return right(gate, *values) + (gate.limit is limits.MACHINES)
 
     put(incremental, "slots_of", wrong)
     put(import_module("cluster_reconciler.decider.reconcile"), "slots_of", wrong)

@@ -13,6 +13,7 @@ from cluster_reconciler.actors.driver.planning import BUSY_TICKS, SHOWN_MAX
 from cluster_reconciler.actors.reports.events import EventKind
 from cluster_reconciler.actors.trace.checksums import plan_mark
 from cluster_reconciler.decider import IncrementalReconciler
+from cluster_reconciler.decider.limits import Gate, Limit
 from cluster_reconciler.messages import DeadlineDue, SafetyTick
 from tests.kits.decider.decider_words import LEASED, MEMORY, T0, group, shape
 from tests.kits.driver.driver_kit import Stepped, brief, texts
@@ -231,7 +232,7 @@ def test_the_periodic_scan_of_all_nodes_detects_wrongly_reported_convergence(mon
 def test_the_periodic_scan_of_all_nodes_detects_a_wrong_count_of_pending_provider_calls():
     cluster = production()
     until_its_create_waits(cluster)
-    gate = (MEMORY, False)
+    gate = Gate(Limit.CALLS, MEMORY)
     cluster._driver.planning._in_flight[gate] = 2
     cluster.advance(TICK)
     found = f"in flight are { {gate: 2} }; of all nodes it is { {gate: 1} }"

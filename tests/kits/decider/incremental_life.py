@@ -89,5 +89,5 @@ def decisions(monkeypatch):
         return reconcile_node(node, spec, now)
 
     with monkeypatch.context() as patch:
-        patch.setattr("cluster_reconciler.decider.incremental.reconcile_node", watched)
+        patch.setattr("cluster_reconciler.decider.rule_choice.reconcile_node", watched)
         yield decided
