@@ -6,7 +6,7 @@ ended, nor for a fetch of outputs.
 """
 
 from collections.abc import Iterable
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from graphlib import CycleError, TopologicalSorter
 
 from msgspec import Struct
@@ -31,11 +31,6 @@ from cluster_reconciler.messages.boot import DEFAULT_STOP_TIME, KILL_TIME, NO_TI
 
 STOPS = frozenset({CancelBootstrap, StopCommand, DestroyLease})
 """The types of provider calls that can end a node's running command."""
-
-NO_ORDER = datetime.min.replace(tzinfo=UTC)
-"""A time in the distant past.  As the value of `ClusterState.ordered_until`, it makes nodes stop
-without waiting for each other.
-"""
 
 
 class Gang(Struct, frozen=True, gc=False):
@@ -98,7 +93,7 @@ def awaited_until(node: ManagedNode, observed: ClusterState, now: datetime) -> d
     Clients stop before their servers, so the nodes whose addresses this node uses wait for it.
     Return None if nothing waits, or if that moment has passed.
     """
-    if not node.record.desired.boot.env:
+    if not (node.record.desired.boot.env and observed.rules.orders_stops):
         return None
     if (since := stopping_since(node)) is None or not others_named(node):
         return None

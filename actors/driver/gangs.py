@@ -51,7 +51,7 @@ class GangTracker:
         planning cycle.
         """
         gatherings, desired = state.gatherings, self._desired
-        if gatherings is None or not (self._gangs or gatherings):
+        if not state.rules.limits_gangs or not (self._gangs or gatherings):
             return []
         groups = planning.groups(state, desired, now)
         news: list[News] = []

@@ -39,8 +39,7 @@ class FailingHosts:
     the verdict on the job's host does.
     """
 
-    def __init__(self, *, obeys_zero_retries: bool) -> None:
-        self._obeys_zero_retries = obeys_zero_retries
+    def __init__(self) -> None:
         self._desired: ExpandedShape | None = None
         self._judges: dict[NodeGroupId, Judge] = {}
         self._changed: set[NodeGroupId] = set()
@@ -124,7 +123,9 @@ class FailingHosts:
                 if node is None or (life := node.life) is None or node_id not in desired.nodes:
                     continue
                 host = unused_host(node, life)
-                revised = judge.revised(node, life, obeys_zero_retries=self._obeys_zero_retries)
+                revised = judge.revised(
+                    node, life, obeys_zero_retries=state.rules.obeys_zero_retries
+                )
                 if not revised and host in avoided and node.attempt < avoided[host].since:
                     revised = replace(life, leaves=True)
                 if revised is not None:

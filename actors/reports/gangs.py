@@ -74,9 +74,7 @@ def gang_warnings(state: ClusterState, desired: ExpandedShape) -> tuple[str, ...
     A gang is a group whose nodes must all start together.
     """
     failing = (
-        (name, gathering)
-        for name, gathering in (state.gatherings or {}).items()
-        if gathering.rounds
+        (name, gathering) for name, gathering in state.gatherings.items() if gathering.rounds
     )
     return tuple(
         _why_not_whole(gathering, desired.lives[name])

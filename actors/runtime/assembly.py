@@ -191,8 +191,9 @@ class Assembly:
             first_attempt=takeover.first_attempt,
             check_invariants=settings.check_invariants,
             providers=frozenset(provider.kind for provider in providers),
+            paid=paid_among(providers),
+            host_judges=settings.host_judges,
         )
-        self.driver.paid.update(paid_among(providers))
         self.actor = DriverActor(self._system, self.driver, self.host, self._handled, self._wall)
         self._faults = ProviderFaults(self.clock, self.host.happened)
         self._executors = Executors(
@@ -329,8 +330,6 @@ class Assembly:
         The components include the driver, the tracking of nodes that join or are lost, and the
         monitors of spending, hosts and resource usage.
         """
-        if self._settings.host_judges:
-            self.driver.let_host_judge()
         if self._settings.on_event is not None:
             self.delivery = EventDelivery(self.subscriptions, self._settings.on_event)
         fit_stops_to_calls(self._providers, self._settings.retry.operation_timeout)

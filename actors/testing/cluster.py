@@ -262,9 +262,8 @@ class SteppingCluster(Orders):
             retry if retry is not None else RetryPolicy(),
             first_attempt=first_attempt,
             check_invariants=check_invariants,
+            host_judges=is_judged_by_host(membership),
         )
-        if is_judged_by_host(membership):
-            self._driver.let_host_judge()
         self._ends = JobEnds(self._driver)
         system = ActorSystem("stepping", self._world.clock, ticks=lambda: 0.0)
         self._actor = DriverActor(system, self._driver, self._world, self._after)

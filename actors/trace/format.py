@@ -25,6 +25,7 @@ from cluster_reconciler.actors.driver.interfaces import (
 )
 from cluster_reconciler.actors.trace.checksums import NodeChecksums, PlanChecksum
 from cluster_reconciler.decider import RetryPolicy
+from cluster_reconciler.decider.release_rules import Rules
 from cluster_reconciler.executors.picklable import PicklableError
 from cluster_reconciler.messages import (
     ClusterShape,
@@ -77,40 +78,29 @@ class TraceHeader(Struct, frozen=True, tag="header"):
     """The providers that a shape may name, or None to allow any."""
     check_invariants: bool = False
     """Whether the recorded run had its internal consistency checks turned on."""
-    check_machines: bool = False
-    """Whether the recorded run refused to give one machine to two nodes.  Version 0.1.0 did not."""
     inherited: Inherited | None = None
     """The state, such as nodes and money spent, that the recorded reconciler took over from an
     earlier reconciler.  It is None if there was no takeover.
     """
-    orders_stops: bool = False
-    """Whether the recorded run stopped each node only after the nodes that use its address.  Older
-    releases stopped all nodes at once.
-    """
-    limits_gangs: bool = False
-    """Whether an incomplete gang released its machines after `gather_timeout` in the recorded run.
-    Older releases kept those machines indefinitely.
-    """
-    obeys_zero_retries: bool = False
-    """Whether the recorded run never retried a job with `retries = 0`.  Version 0.4.0 could retry
-    such a job on another host.
-    """
     host_judges: bool = False
     """Whether services became ready only by the embedding program's verdict."""
-    tries_older_copies: bool = False
-    """Whether a job in the recorded run got an older copy of its checkpoints when it could not load
-    the newest.  Version 0.4.0 retried with the same files.
-    """
-    renews_returning_code: bool = False
-    """Whether an unfinished task got the latest code when its row was added back to the `matrix`.
-    In version 0.4.0 it kept its earlier code.
-    """
-    excuses_rentals: bool = False
-    """Whether the rules of `decider/lives/rentals.py` applied, which version 0.4.0 lacked."""
-    awaits_saves: bool = False
-    """Whether a fetched save could excuse the preemption of a last try, unlike in version 0.6.0."""
     paid: tuple[str, ...] = ()
     """The providers that have said that they rent machines."""
+
+    # `Rules` explains these.  A release that lacked a rule did not write its field.
+    check_machines: bool = False
+    orders_stops: bool = False
+    limits_gangs: bool = False
+    obeys_zero_retries: bool = False
+    tries_older_copies: bool = False
+    renews_returning_code: bool = False
+    excuses_rentals: bool = False
+    awaits_saves: bool = False
+
+    @property
+    def rules(self) -> Rules:
+        """Return the rules that the recorded run followed."""
+        return msgspec.convert(self, Rules, from_attributes=True)
 
 
 class OpaqueMessage(Struct, frozen=True, tag=True):

@@ -12,7 +12,6 @@ from collections.abc import Iterable, Iterator
 from datetime import datetime
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.carry_out import carry_out
 from cluster_reconciler.actors.driver.driver import Driver
@@ -113,18 +112,10 @@ class Replay:
             providers=header.providers,
             check_invariants=header.check_invariants,
             check_plans=not quick,
-            check_machines=header.check_machines,
-            orders_stops=header.orders_stops,
-            limits_gangs=header.limits_gangs,
-            obeys_zero_retries=header.obeys_zero_retries,
-            tries_older_copies=header.tries_older_copies,
-            excuses_rentals=header.excuses_rentals,
+            rules=header.rules,
+            paid=header.paid,
+            host_judges=header.host_judges,
         )
-        self._driver.paid.update(header.paid)
-        if header.host_judges:
-            self._driver.let_host_judge()
-        self._driver.renews_returning_code = header.renews_returning_code
-        self._driver.state = replace(self._driver.state, awaits_saves=header.awaits_saves)
         if header.inherited is not None:
             inherit(self._driver, header.inherited, header.started_at, header.policy)
         self.sequence = 0

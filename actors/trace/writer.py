@@ -54,6 +54,7 @@ from cluster_reconciler.actors.trace.format import (
 )
 from cluster_reconciler.actors.trace.recording import Handled, TraceRecording, line_of
 from cluster_reconciler.decider import RetryPolicy
+from cluster_reconciler.decider.release_rules import CURRENT_RULES
 from cluster_reconciler.executors.backlog import BackgroundQueue
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.messages import (
@@ -179,16 +180,9 @@ class TraceWriter:
             providers=None if providers is None else tuple(sorted(providers)),
             paid=tuple(sorted(paid)),
             check_invariants=check_invariants,
-            check_machines=True,
             host_judges=host_judges,
-            orders_stops=True,
-            limits_gangs=True,
-            obeys_zero_retries=True,
-            tries_older_copies=True,
-            excuses_rentals=True,
-            awaits_saves=True,
-            renews_returning_code=True,
             inherited=inherited,
+            **msgspec.structs.asdict(CURRENT_RULES),
         )
         _encode_into(header, self._line)
         self._chain.close(self._line)

@@ -4,6 +4,7 @@ import cluster_reconciler.messages as m
 from cluster_reconciler.actors.driver.admission import MachineOwners
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.testing.words import NO_JITTER, T0, group, lease, op, shape
+from cluster_reconciler.decider.release_rules import Rules
 from tests.kits.driver.driver_kit import Stepped, brief
 
 TAKEN = m.LeaseCreated(lease("m-1"))
@@ -76,7 +77,7 @@ def test_deleting_a_node_that_was_given_a_duplicate_machine_id_spares_the_other_
 
 
 def test_two_nodes_may_hold_the_same_machine_when_the_duplicate_machine_check_is_off():
-    driver = Driver(shape(group(count=2)), NO_JITTER, check_machines=False)
+    driver = Driver(shape(group(count=2)), NO_JITTER, rules=Rules(check_machines=False))
     for _ in range(2):
         driver.handle(m.RunPass(), T0)
     for node, attempt in (("g-0", 1), ("g-1", 2)):

@@ -17,6 +17,7 @@ from cluster_reconciler.messages import (
     Saved,
 )
 from tests.kits.decider.lives_kit import World, gang, job
+from tests.kits.decider.older_rules import follow_rules
 from tests.kits.trace.replay_kit import replayed, trace_world
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
@@ -510,8 +511,7 @@ def test_a_fetched_save_does_not_repeat_a_job_that_never_restarts():
 @pytest.mark.parametrize("is_new", [True, False], ids=["this version", "version 0.6.0"])
 def test_a_trace_with_a_preempted_last_try_replays_by_the_rule_of_its_version(tmp_path, is_new):
     world = SteppingWorld(shape(job(retries=0, **KEYS)), retry=NO_JITTER)
-    driver = world.cluster._driver
-    driver.state = replace(driver.state, awaits_saves=is_new)
+    follow_rules(world, awaits_saves=is_new)
     writer = trace_world(world, path := tmp_path / "trace.jsonl", NO_JITTER)
     world.run(1)
 
@@ -645,7 +645,7 @@ def test_a_job_never_goes_back_to_outputs_that_had_no_checkpoints():
 @pytest.mark.parametrize("is_new", [True, False], ids=["this version", "version 0.4.0"])
 def test_a_trace_with_a_kill_and_a_failure_replays_by_the_rule_of_its_version(tmp_path, is_new):
     world = SteppingWorld(shape(job(**KEYS)), retry=NO_JITTER)
-    world.cluster._driver._tries_older_copies = is_new
+    follow_rules(world, tries_older_copies=is_new)
     writer = trace_world(world, path := tmp_path / "trace.jsonl", NO_JITTER)
     world.settle()
     save(world, "a")

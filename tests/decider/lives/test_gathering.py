@@ -13,6 +13,7 @@ from cluster_reconciler.actors.shapes.faults import ShapeFileError
 from cluster_reconciler.actors.testing.words import NO_JITTER, T0, group, shape
 from cluster_reconciler.decider import ReconcilePlan
 from cluster_reconciler.decider.invariants.lives import check_lives
+from cluster_reconciler.decider.release_rules import Rules
 from cluster_reconciler.decider.state import Gathering
 from cluster_reconciler.executors.node import files
 from cluster_reconciler.messages import RunPass, ShapeError
@@ -298,7 +299,7 @@ def test_a_restarted_reconciler_gives_an_overdue_gang_scheduled_job_30_more_seco
 
 def test_a_gang_scheduled_job_never_times_out_waiting_for_machines_in_the_mode_for_replaying_old_traces():
     partial = Queue(impatient(), slots=2).cluster.state
-    driver = Driver(shape(impatient()), NO_JITTER, limits_gangs=False, first_attempt=4)
+    driver = Driver(shape(impatient()), NO_JITTER, rules=Rules(limits_gangs=False), first_attempt=4)
     driver.state.nodes.update(partial.nodes)
 
     for moment in (T0, after(2 * LIMIT)):
@@ -328,6 +329,6 @@ def test_invariant_checks_catch_a_mishandled_timeout_of_a_gang_scheduled_job_wai
 
 def test_invariant_checks_allow_waiting_for_machines_indefinitely_in_traces_that_predate_the_timeout():
     world = Queue(impatient(count=2), slots=1)
-    state = replace(world.cluster.state, gatherings=None)
+    state = replace(world.cluster.state, gatherings={}, rules=Rules(limits_gangs=False))
 
     check_lives(state, world.wanted, after(LIMIT), ReconcilePlan((), 1))

@@ -3,7 +3,6 @@
 import pytest
 
 from cluster_reconciler import EventKind
-from cluster_reconciler.actors.driver.hosts import FailingHosts
 from cluster_reconciler.actors.testing.words import NO_JITTER, T0, shape
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.decider.life import Ending, JobResult, Life, Setback
@@ -11,6 +10,7 @@ from cluster_reconciler.decider.lives.hosts import Judge, Standing
 from cluster_reconciler.messages import EndCause
 from tests.kits.decider.fleet import Fleet, Rack
 from tests.kits.decider.lives_kit import gang, job
+from tests.kits.decider.older_rules import follow_rules
 from tests.kits.trace.replay_kit import replayed, trace_world
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
@@ -138,7 +138,7 @@ def record_a_failure_after_a_success(path, *, as_version_0_4=False):
         two_tasks, retry=NO_JITTER, providers=lambda now: [Rack(now, "ab", False)]
     )
     if as_version_0_4:
-        world.cluster._driver.hosts = FailingHosts(obeys_zero_retries=False)
+        follow_rules(world, obeys_zero_retries=False)
     writer = trace_world(world, path, NO_JITTER)
     world.settle()
     for node, exit_code in ("g-0", 0), ("g-1", 1):

@@ -11,6 +11,7 @@ from cluster_reconciler.actors.testing.words import NO_JITTER, group, shape
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.messages import NEXT_GENERATION, DesiredNodeShape, OrderNodes, UpdateDesired
 from tests.kits.decider.lives_kit import World, gang, grid, job, service
+from tests.kits.decider.older_rules import follow_rules
 from tests.kits.trace.replay_kit import replayed, trace_world
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
@@ -352,7 +353,7 @@ def test_a_cancelled_gang_gets_the_latest_code_even_if_a_member_had_exited():
 def test_a_trace_that_adds_back_a_row_replays_by_the_rule_of_its_version(tmp_path, is_new):
     rows = partial(grid, outputs=("o",))
     world = SteppingWorld(replace(shape(rows(*"ab")), code={"g": "old"}), retry=NO_JITTER)
-    world.cluster._driver.renews_returning_code = is_new
+    follow_rules(world, renews_returning_code=is_new)
     writer = trace_world(world, path := tmp_path / "trace.jsonl", NO_JITTER)
     world.settle()
     for values in "b", "ab":

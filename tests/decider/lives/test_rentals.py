@@ -9,6 +9,7 @@ from cluster_reconciler.messages import EndCause, LifeEnd, NodeLost, NodeObserve
 from cluster_reconciler.messages.money import KEEPS_DISK, RENTALS_MAX, Budget
 from tests.kits.decider.broken.budget import Rented
 from tests.kits.decider.lives_kit import job
+from tests.kits.decider.older_rules import follow_rules
 from tests.kits.decider.renting import RentingProvider
 from tests.kits.trace.replay_kit import replayed, trace_world
 
@@ -77,7 +78,7 @@ def test_a_setup_that_fails_by_itself_costs_a_try():
 def test_a_trace_with_a_lost_setup_replays_by_the_rule_of_its_version(tmp_path, is_new):
     wanted = shape(job(setup="prepare"))
     world = SteppingWorld(wanted, retry=NO_JITTER, providers=lambda now: [RentingProvider(now=now)])
-    world.cluster._driver._excuses_rentals = is_new
+    follow_rules(world, excuses_rentals=is_new)
     writer = trace_world(world, path := tmp_path / "trace.jsonl", NO_JITTER)
     world.run(1)
 

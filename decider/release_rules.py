@@ -1,0 +1,36 @@
+"""Says which of today's rules apply, so that the trace of an older release replays as it ran.
+
+A running cluster always has all of them.  A rule that changes what an existing message does needs a
+field here, and one of the same name in the trace's header.
+"""
+
+from msgspec import Struct
+
+
+class Rules(Struct, frozen=True, gc=False):
+    """Has a switch for each rule that some release lacked.  The defaults are today's rules."""
+
+    check_machines: bool = True
+    """A machine that a provider gives to two nodes is refused to the second.  0.1.0 lacked this."""
+    orders_stops: bool = True
+    """A node stops only after the nodes that use its address.  Older releases stopped all at once.
+    """
+    limits_gangs: bool = True
+    """An incomplete gang releases its machines after `gather_timeout`.  Older releases kept them.
+    """
+    obeys_zero_retries: bool = True
+    """A job with `retries = 0` is never retried.  0.4.0 could retry it on another host."""
+    tries_older_copies: bool = True
+    """A job that cannot load its newest checkpoints gets an older copy.  0.4.0 gave it the same."""
+    renews_returning_code: bool = True
+    """An unfinished task whose row is added back gets the latest code.  In 0.4.0 it kept its own.
+    """
+    excuses_rentals: bool = True
+    """The rules of `lives/rentals.py` apply.  0.4.0 lacked them."""
+    awaits_saves: bool = True
+    """A preempted job without tries fails only once its fetch has brought no new save.  In 0.6.0 it
+    failed at once.
+    """
+
+
+CURRENT_RULES = Rules()
