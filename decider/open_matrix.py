@@ -1,11 +1,11 @@
-"""Adds rows to an open matrix, without checking or expanding the rows that it already has."""
+"""Closes an open matrix, or adds rows to it without checking or expanding those that it has."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.plan import ExpandedShape, expand_shape
-from cluster_reconciler.messages import NodeGroupId
+from cluster_reconciler.messages import NodeGroupId, RunNodeGroupSpec, ShapeError
 from cluster_reconciler.messages.matrix import Row
 from cluster_reconciler.messages.shape import node_name, node_of
 
@@ -42,3 +42,17 @@ def with_tasks(desired: ExpandedShape, name: NodeGroupId, rows: Mapping[int, Row
         grown_from=desired.grown_from or desired.shape,
         added=desired.added + ids,
     )
+
+
+def closed(names: Iterable[str], desired: ExpandedShape) -> ExpandedShape:
+    """Return the shape in which the matrices of these groups are closed.  Raises ShapeError."""
+    groups = (open_matrix_called(name, desired).group_id for name in names)
+    return expand_shape(replace(desired.shape, closed=(*desired.shape.closed, *groups)), desired)
+
+
+def open_matrix_called(name: str, desired: ExpandedShape) -> RunNodeGroupSpec:
+    """Return the named group, which must have `open_matrix`.  Raises ShapeError."""
+    group = desired.lives.get(NodeGroupId(name))
+    if group is None or not group.open_matrix:
+        raise ShapeError(f"there is no group {name!r} with open_matrix = true; name such a group")
+    return group

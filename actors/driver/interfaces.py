@@ -11,12 +11,12 @@ from cluster_reconciler.actors.driver.outputs import Reply
 from cluster_reconciler.actors.reports.events import ClusterEvent
 from cluster_reconciler.actors.reports.status import ClusterStatus
 from cluster_reconciler.actors.system.orders import OrderName, current_order
-from cluster_reconciler.decider import ExpandedShape, Life, ManagedNode, RetryPolicy
+from cluster_reconciler.decider import ExpandedShape, ManagedNode, RetryPolicy
+from cluster_reconciler.decider.orders.shapes import EarlierSuccess
 from cluster_reconciler.messages import (
     AttemptIdentity,
     ExecutorResult,
     LogicalNodeId,
-    LogicalNodeSpec,
     NodeGroupId,
     OperationId,
     PlannedEffect,
@@ -90,8 +90,7 @@ class KeepResults(Struct, frozen=True, gc=False, tag=True):
 
     rows: dict[NodeGroupId, Rows]
     """The numbered rows of each `matrix`, with those of `jobs` among them."""
-    jobs: tuple[tuple[LogicalNodeSpec, Life, float | None], ...]
-    """Each job's spec, final state and cost."""
+    jobs: tuple[EarlierSuccess, ...]
 
 
 class AddRows(Struct, frozen=True, gc=False, tag=True):

@@ -8,13 +8,25 @@ from functools import cached_property
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.driver.membership import with_verdict_waits
+from cluster_reconciler.actors.reports.events import NodeHistory
 from cluster_reconciler.actors.reports.gangs import gang_warnings
+from cluster_reconciler.actors.reports.hosts import host_warnings
+from cluster_reconciler.actors.reports.life_status import LifeStatuses
 from cluster_reconciler.actors.reports.provider_lists import EntryError
-from cluster_reconciler.actors.reports.status import ClusterStatus, FailureNote, cluster_status
+from cluster_reconciler.actors.reports.status import (
+    ClusterStatus,
+    FailureNote,
+    NodeStatus,
+    cluster_status,
+    job_status,
+)
 from cluster_reconciler.actors.reports.unlisted import NONE_UNLISTED, Unlisted, to_count
+from cluster_reconciler.actors.reports.verdict_waits import with_verdict_waits
 from cluster_reconciler.decider import ClusterState, ExpandedShape, RetryPolicy
 from cluster_reconciler.decider.lives.groups import Condition, Groups
+from cluster_reconciler.decider.notices import HostAvoided
+from cluster_reconciler.decider.orders.nodes import task_called
+from cluster_reconciler.decider.revision import Situation
 from cluster_reconciler.messages import Fetched, LogicalNodeId, NodeGroupId
 
 
@@ -37,7 +49,11 @@ class Moment(Struct, frozen=True, dict=True):
     costs: Mapping[LogicalNodeId, float]
     requeue_at: datetime | None
     warnings: tuple[str, ...]
-    host_warnings: Callable[[ClusterState], tuple[str, ...]]
+    avoided_hosts: Collection[HostAvoided]
+    waiting_for_hosts: Callable[[ClusterState], Mapping[str, Collection[LogicalNodeId]]]
+    """Finds the jobs that wait for another host.  That scans all nodes, so the asker's thread does
+    it, with the hosts that are suspect by then.
+    """
     retry: RetryPolicy
     open_for: dict[NodeGroupId, timedelta]
     has_verdicts: bool
@@ -99,6 +115,7 @@ class Moment(Struct, frozen=True, dict=True):
     def status(self, unlisted: Unlisted = NONE_UNLISTED) -> ClusterStatus:
         """Build the status.  The `unlisted` tasks are in its counts, but not among its nodes."""
         state, desired = self.state, self.desired
+        about_hosts = host_warnings(self.avoided_hosts, self.waiting_for_hosts(state))
         status = cluster_status(
             state,
             desired,
@@ -112,9 +129,31 @@ class Moment(Struct, frozen=True, dict=True):
             costs=self.costs,
             groups=self.groups,
             requeue_at=self.requeue_at,
-            warnings=self.warnings + gang_warnings(state, desired) + self.host_warnings(state),
+            warnings=self.warnings + gang_warnings(state, desired) + about_hosts,
             retry=self.retry,
             unlisted=unlisted,
         )
         status = replace(status, open_for=self.open_for)
         return with_verdict_waits(status, state) if self.has_verdicts else status
+
+
+def task_statuses(
+    names: tuple[LogicalNodeId, ...], situation: Situation, history: NodeHistory
+) -> tuple[NodeStatus, ...]:
+    """Return the status of these tasks, in a time that does not grow with the others."""
+    state = situation.state
+    desired = situation.desired
+    now = situation.now
+    pools = {desired.pools.get(task_called(name, desired).group_id) for name in names}
+    machines = (name for pool in pools if pool for name in desired.members[pool])
+    lives = LifeStatuses(
+        state, desired, now, history.costs, situation.groups(), (*names, *machines)
+    )
+    statuses = []
+    for name in names:
+        job = job_status(name, state, desired, lives, now, situation.retry)
+        exit_code = history.exit_codes.get(name) if job.exit_code is None else job.exit_code
+        failure = history.failures.get(name)
+        restarts = history.restarts.get(name, 0)
+        statuses.append(replace(job, last_failure=failure, restarts=restarts, exit_code=exit_code))
+    return tuple(statuses)

@@ -1,9 +1,8 @@
 """The events, warnings and waits of a gang that lacks machines."""
 
-from collections.abc import Iterator
 from datetime import datetime, timedelta
 
-from cluster_reconciler.actors.reports.event_kinds import EventKind
+from cluster_reconciler.actors.reports.event_kinds import EventKind, News
 from cluster_reconciler.actors.reports.waits import ShownWait
 from cluster_reconciler.actors.system.text import listed
 from cluster_reconciler.decider import ClusterState, ExpandedShape
@@ -11,60 +10,62 @@ from cluster_reconciler.decider.lives.gathering import (
     ends_at,
     has_given_up,
     limit_of,
-    members_with,
 )
-from cluster_reconciler.decider.lives.groups import Condition, Groups
+from cluster_reconciler.decider.notices import GatheringChanged
 from cluster_reconciler.decider.state import Gathering
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.messages import LogicalNodeId, RunNodeGroupSpec, WaitKind
 
-News = tuple[EventKind, str]
 
-
-def gang_news(
-    old: Gathering, new: Gathering, group: RunNodeGroupSpec, groups: Groups, now: datetime
-) -> Iterator[News]:
-    """Yield events about a gang (a group whose nodes must start together) that is short of
-    machines.
+def gang_news(change: GatheringChanged, now: datetime) -> News | None:
+    """Return the event about a gang that is short of machines, or None if the change is no news.
 
     For example, the gang may release the machines that it has, ask for them again, or give up.
-    `old` and `new` are its progress before and after the latest update.
     """
-    gang, name = f"the gang {group.group_id}", group.group_id
+    old = change.old
+    new = change.new
+    gang = f"the gang {change.group.group_id}"
     if has_given_up(new):
-        if not has_given_up(old):
-            yield EventKind.WARNING, _why_not_whole(new, group)
-    elif new.rounds > old.rounds:
-        again = f"in {_about(new.pause)}" if new.pause else "when another member has a machine"
-        lacking = members_with(Condition.LACKS, name, groups)
-        text = (
-            f"{gang} has lacked machines for {_names(lacking)} "
-            f"for {format_duration(limit_of(group))} (gather_timeout), so it gives back those of "
-            f"{_names(new.released)}, and asks for them again {again}; {_way_out(group)}"
-        )
-        yield EventKind.WARNING, text
-    elif arrived := new.released - old.released:
+        if has_given_up(old):
+            return None
+        return News(EventKind.WARNING, _why_not_whole(new, change.group))
+    if new.rounds > old.rounds:
+        return News(EventKind.WARNING, _why_released(change))
+    if arrived := new.released - old.released:
         why = "the machines that it has just given back are for others first"
-        yield EventKind.PROGRESS, f"{gang} passes on those of {_names(arrived)} too: {why}"
-    elif old.released and not new.released:
-        yield EventKind.PROGRESS, f"{gang} asks again for machines for {_names(old.released)}"
-    elif new.is_overlong and not old.is_overlong and (end := ends_at(new, group)):
-        lacking = members_with(Condition.LACKS, name, groups)
-        holding = members_with(Condition.HOLDS, name, groups)
-        text = (
-            f"{gang} lacks machines for {_names(lacking)}, and gives back those of "
-            f"{_names(holding)} in {_about(end - now)} (gather_timeout)"
-        )
-        if groups.count(name, Condition.HAS_FILES):
-            lifecycle = group.boot.lifecycle
-            lost = (
-                "besides `outputs`, only 2 GB of the files there move to the next machines"
-                if lifecycle and lifecycle.outputs
-                else "it has no `outputs`, so the files there are lost then"
-            )
-            yield EventKind.WARNING, f"{text}; {lost}; raise gather_timeout if you need them all"
-        else:
-            yield EventKind.PROGRESS, text
+        return News(EventKind.PROGRESS, f"{gang} passes on those of {_names(arrived)} too: {why}")
+    if old.released and not new.released:
+        text = f"{gang} asks again for machines for {_names(old.released)}"
+        return News(EventKind.PROGRESS, text)
+    if new.is_overlong and not old.is_overlong and (end := ends_at(new, change.group)):
+        return _will_release(change, end - now)
+    return None
+
+
+def _why_released(change: GatheringChanged) -> str:
+    group = change.group
+    pause = change.new.pause
+    again = f"in {_about(pause)}" if pause else "when another member has a machine"
+    return (
+        f"the gang {group.group_id} has lacked machines for {_names(change.lacking)} "
+        f"for {format_duration(limit_of(group))} (gather_timeout), so it gives back those of "
+        f"{_names(change.new.released)}, and asks for them again {again}; {_way_out(group)}"
+    )
+
+
+def _will_release(change: GatheringChanged, left: timedelta) -> News:
+    text = (
+        f"the gang {change.group.group_id} lacks machines for {_names(change.lacking)}, and gives "
+        f"back those of {_names(change.holding)} in {_about(left)} (gather_timeout)"
+    )
+    if not change.has_files:
+        return News(EventKind.PROGRESS, text)
+    lifecycle = change.group.boot.lifecycle
+    if lifecycle and lifecycle.outputs:
+        lost = "besides `outputs`, only 2 GB of the files there move to the next machines"
+    else:
+        lost = "it has no `outputs`, so the files there are lost then"
+    return News(EventKind.WARNING, f"{text}; {lost}; raise gather_timeout if you need them all")
 
 
 def gang_warnings(state: ClusterState, desired: ExpandedShape) -> tuple[str, ...]:

@@ -1,29 +1,37 @@
 """The messages about hosts that are avoided because jobs have failed there."""
 
 import shlex
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Mapping
 
-from cluster_reconciler.actors.reports.event_kinds import EventKind
+from cluster_reconciler.actors.reports.event_kinds import EventKind, News
 from cluster_reconciler.actors.system.text import listed
 from cluster_reconciler.decider import Life
 from cluster_reconciler.decider.lives.hosts import Standing
+from cluster_reconciler.decider.notices import HostAvoided
 
 
-def why_avoided(
-    host: str, group: str, standing: Standing, jobs: Collection[str]
-) -> tuple[EventKind, str]:
-    """Return (event kind, message) to announce that `group` stops using `host`, because `jobs`
-    failed there.
+def why_avoided(verdict: HostAvoided) -> News:
+    """Return the news that a group stops using a host, because jobs have failed there.
 
-    `standing` says how sure it is that the host is at fault.  If the same jobs succeeded elsewhere,
-    the event is a warning.  A mere suspicion gives an ordinary progress event.
+    If the same jobs have succeeded elsewhere, that is a warning.  A mere suspicion is progress.
     """
-    names, way = _names(jobs), _way_back(host)
-    if standing is Standing.BAD:
+    host = verdict.host
+    names = _names(verdict.jobs)
+    if verdict.standing is Standing.BAD:
         why = f"{names} failed there and succeeded on another host"
-        return EventKind.WARNING, f"host {host} gets no more jobs of {group}: {why}; {way}"
+        text = f"host {host} gets no more jobs of {verdict.group}: {why}"
+        return News(EventKind.WARNING, f"{text}; {_way_back(host)}")
     why = f"{names} failed there in a row, and another host does better"
-    return EventKind.PROGRESS, f"host {host} gets no jobs of {group} for now: {why}; {way}"
+    text = f"host {host} gets no jobs of {verdict.group} for now: {why}"
+    return News(EventKind.PROGRESS, f"{text}; {_way_back(host)}")
+
+
+def host_warnings(
+    verdicts: Iterable[HostAvoided], waiting: Mapping[str, Collection[str]]
+) -> tuple[str, ...]:
+    """Return the status's warnings about the hosts that groups or single jobs avoid."""
+    avoided = (why_avoided(verdict).text for verdict in verdicts)
+    return (*avoided, *(why_waiting(host, waiting[host]) for host in sorted(waiting)))
 
 
 def why_waiting(host: str, jobs: Collection[str]) -> str:

@@ -12,13 +12,10 @@ from cluster_reconciler.messages import (
     ClusterShape,
     NodeObservation,
     OperationFailed,
-    OutputsAbandoned,
     Spend,
     Step,
 )
 from cluster_reconciler.messages.money import RENTALS_MAX, dollars
-
-NO_MONEY = OutputsAbandoned("budget.total was reached first; set a longer budget.margin")
 
 
 def spend_of(state: ClusterState, shape: ClusterShape, now: datetime) -> Spend | None:

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, cast
 from msgspec import Struct
 
 from cluster_reconciler.actors.driver.driver import Driver
-from cluster_reconciler.actors.driver.inherited import inherit
 from cluster_reconciler.actors.driver.job_ends import JobEnds
 from cluster_reconciler.actors.records.recorder import Recorder
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
@@ -295,7 +294,7 @@ class Assembly:
         )
 
     def _resume(self, resumed: Resumed, now: datetime) -> StoreWriter:
-        inherit(self.driver, resumed.first.inherited, now, self._settings.retry)
+        self.driver.inherit(resumed.first.inherited, now)
         record = StoredStateTracker(
             self.driver, resumed.first, self._wall.moment, keeps_pauses=resumed.store.keeps_pauses
         )
@@ -418,7 +417,9 @@ class Assembly:
     def _avoided_by(self, node_id: LogicalNodeId) -> frozenset[str]:
         node = self.driver.state.nodes.get(node_id)
         return (
-            frozenset() if node is None else self.driver.hosts.avoided_by(node, self.driver.state)
+            frozenset()
+            if node is None
+            else self.driver.policies.hosts.avoided_by(node, self.driver.state)
         )
 
     def unknown_leases(self) -> list[ListedLease]:

@@ -147,7 +147,7 @@ class ClusterInternals:
         group's jobs failed there.
         """
         groups = self._driver.desired.shape.on_each_provider()
-        avoiding = self._driver.hosts.groups_that_avoid(host)
+        avoiding = self._driver.policies.hosts.groups_that_avoid(host)
         return sorted({group.provider for group in groups if group.group_id in avoiding})
 
     def is_set_aside(self, provider: str) -> bool:

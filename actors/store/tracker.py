@@ -66,7 +66,6 @@ class StoredStateTracker:
         self._peers: dict[NodeGroupId, tuple[str, ...]] = {}
         self._lost_outputs: dict[LogicalNodeId, str] = {}
         self._restarts = dict(driver.restarts)
-        self._gangs_version = driver.gangs.version
         self._gatherings = dict(driver.state.gatherings or {})
         self._waits_since: dict[NodeGroupId, datetime] = {}
         self._run = driver.desired.shape, driver.draining
@@ -123,8 +122,7 @@ class StoredStateTracker:
         if since != self._waits_since:
             self._waits_since = since
             self.version += 1
-        if self._gangs_version != driver.gangs.version:
-            self._gangs_version = driver.gangs.version
+        if self._gatherings != driver.state.gatherings:
             self._gatherings = dict(driver.state.gatherings or {})
             self.version += 1
         for slot in touched:

@@ -16,7 +16,6 @@ from zlib import crc32
 import msgspec
 from msgspec import Struct
 
-from cluster_reconciler.actors.driver.inherited import Inherited
 from cluster_reconciler.actors.driver.interfaces import (
     AddRows,
     KeepResults,
@@ -25,6 +24,7 @@ from cluster_reconciler.actors.driver.interfaces import (
 )
 from cluster_reconciler.actors.trace.checksums import NodeChecksums, PlanChecksum
 from cluster_reconciler.decider import RetryPolicy
+from cluster_reconciler.decider.inheritance import Inherited
 from cluster_reconciler.decider.release_rules import Rules
 from cluster_reconciler.executors.picklable import PicklableError
 from cluster_reconciler.messages import (

@@ -15,7 +15,6 @@ from msgspec import Struct
 
 from cluster_reconciler.actors.driver.carry_out import carry_out
 from cluster_reconciler.actors.driver.driver import Driver
-from cluster_reconciler.actors.driver.inherited import inherit
 from cluster_reconciler.actors.reports.events import ClusterEvent
 from cluster_reconciler.actors.reports.status import ClusterStatus
 from cluster_reconciler.actors.system.mailbox import correlate
@@ -117,7 +116,7 @@ class Replay:
             host_judges=header.host_judges,
         )
         if header.inherited is not None:
-            inherit(self._driver, header.inherited, header.started_at, header.policy)
+            self._driver.inherit(header.inherited, header.started_at)
         self.sequence = 0
         """The sequence number of the latest replayed message."""
         self.messages = self.passes = self.effects = self.defects = 0

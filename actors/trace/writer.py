@@ -29,7 +29,6 @@ from typing import Any, BinaryIO
 import msgspec
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.driver.inherited import Inherited
 from cluster_reconciler.actors.driver.interfaces import (
     AddRows,
     KeepResults,
@@ -54,6 +53,7 @@ from cluster_reconciler.actors.trace.format import (
 )
 from cluster_reconciler.actors.trace.recording import Handled, TraceRecording, line_of
 from cluster_reconciler.decider import RetryPolicy
+from cluster_reconciler.decider.inheritance import Inherited
 from cluster_reconciler.decider.release_rules import CURRENT_RULES
 from cluster_reconciler.executors.backlog import BackgroundQueue
 from cluster_reconciler.executors.log import logger

@@ -158,7 +158,7 @@ FAULTS = {
     "old attempts are believed": (f"{_DRIVER}._fold", _believe_old_attempts),
     "a listing is believed": (f"{_DRIVER}._fold", _believe_listings),
     "two nodes have one machine": (
-        "actors.driver.admission:MachineOwners.checked",
+        "decider.folding.machine_owners:MachineOwners.checked",
         lambda _right, _machines, _nodes, _node_id, observation: observation,
     ),
     "all lost nodes are repaired at once": (

@@ -15,8 +15,8 @@ from time import monotonic
 
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.interfaces import Asked
-from cluster_reconciler.actors.driver.orders import moving
 from cluster_reconciler.decider import ClusterState, ManagedNode
+from cluster_reconciler.decider.orders.nodes import moving
 from cluster_reconciler.decider.state import is_evicted, is_live, life_of, lifecycle_of
 from cluster_reconciler.executors.capabilities import by_kind
 from cluster_reconciler.executors.log import logger

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler.actors.cli.main import main
-from cluster_reconciler.actors.driver.admission import accepted_offer
 from cluster_reconciler.actors.shapes.comparison import succession_faults
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.decider import expand_shape
+from cluster_reconciler.decider.orders.shapes import accepted_offer
 from cluster_reconciler.messages import ShapeRefused
 
 

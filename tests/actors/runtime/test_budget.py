@@ -8,7 +8,6 @@ from msgspec.structs import replace
 
 from cluster_reconciler import Budget, BudgetSpent, Cluster, ShapeRefused
 from cluster_reconciler.actors.driver.driver import Driver
-from cluster_reconciler.actors.driver.inherited import inherit
 from cluster_reconciler.actors.runtime import wall_clock
 from cluster_reconciler.actors.runtime.monitors import leases as lease_check
 from cluster_reconciler.actors.store.file import RunStore
@@ -81,7 +80,8 @@ def test_a_new_reconciler_does_not_count_a_vanished_or_stopped_machine_at_its_fu
     old = tuple(replace(one, started_at=one.started_at - HOUR) for one in stored.attempts)
     first = first_state(replace(stored, attempts=old), {"memory": Listing(leases, HOUR)}, two)
 
-    inherit(driver := Driver(two, NO_JITTER), first.inherited, datetime.now(UTC), NO_JITTER)
+    driver = Driver(two, NO_JITTER)
+    driver.inherit(first.inherited, datetime.now(UTC))
 
     assert [driver.state.nodes[name].bill.rate for name in ("g-0", "g-1")] == [rate, 1.0]
 

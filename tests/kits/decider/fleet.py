@@ -64,7 +64,7 @@ class Fleet(World):
 
     def _avoided(self, node):
         driver = self.cluster._driver
-        return driver.hosts.avoided_by(driver.state.nodes[node], driver.state)
+        return driver.policies.hosts.avoided_by(driver.state.nodes[node], driver.state)
 
     def work(self, until=None):
         """Until all jobs have ended, or else `until()`."""

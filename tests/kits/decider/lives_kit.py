@@ -5,7 +5,6 @@ from datetime import timedelta
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.driver import Driver
-from cluster_reconciler.actors.driver.inherited import inherit
 from cluster_reconciler.actors.driver.job_ends import JobEnds
 from cluster_reconciler.actors.reports.events import state_word
 from cluster_reconciler.actors.resume.keeping import EarlierWork, StoreTrust, keep
@@ -138,7 +137,7 @@ class World(SteppingWorld):
         cluster._world.recording = None
         shape = replace(shape, pinned=first.shape.pinned, former=first.shape.former)
         driver = Driver(shape, retry, first_attempt=first.first_attempt, check_invariants=True)
-        inherit(driver, first.inherited, self.now, retry)
+        driver.inherit(first.inherited, self.now)
         actor = DriverActor(system, driver, cluster._world, cluster._after)
         cluster._driver, cluster._actor, cluster._ends = driver, actor, JobEnds(driver)
         cluster._world.note, cluster._world.tell, cluster._world.wake = actor.note, actor.tell, None

@@ -48,6 +48,8 @@ SETS = {
         files=_files(
             "decider/*.py",
             "decider/folding/*.py",
+            "decider/orders/*.py",
+            "decider/policies/*.py",
             "messages/freshness.py",
             "messages/retry_policy.py",
         ),

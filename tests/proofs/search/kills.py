@@ -4,13 +4,12 @@ from datetime import timedelta
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.driver.inherited import inherit
 from cluster_reconciler.actors.store import first_state
 from cluster_reconciler.actors.store.tracker import StoredStateTracker
 from cluster_reconciler.executors.provider import ListedLease
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.messages import CreateLease, OperationId, PlannedEffect
-from tests.proofs.search.place import NOTHING, POLICY, Forgot, Place
+from tests.proofs.search.place import NOTHING, Forgot, Place
 from tests.proofs.search.provider import created
 
 
@@ -37,7 +36,7 @@ def restarts(rig, place):
         if file is None and rig.setting.lifecycle is not None:
             empty = replace(empty, forgot=Forgot.THE_FILE)
         rig.stand(replace(empty, faults_left=place.faults_left, kills_left=place.kills_left - 1))
-        inherit(rig.driver, first.inherited, place.now, POLICY)
+        rig.driver.inherit(first.inherited, place.now)
         rig.executors.inherited = first.leases
         for one in first.inherited.nodes:  # A place keeps what the executors know only by attempt.
             if one.is_gone:

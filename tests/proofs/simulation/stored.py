@@ -4,7 +4,6 @@ from datetime import timedelta
 
 from cluster_reconciler import messages as msg
 from cluster_reconciler.actors.driver.driver import Driver
-from cluster_reconciler.actors.driver.inherited import inherit
 from cluster_reconciler.actors.driver.job_ends import JobEnds
 from cluster_reconciler.actors.runtime.driver_actor import DriverActor
 from cluster_reconciler.actors.store import first_state, writer
@@ -129,7 +128,7 @@ class StoredWorld(SimulatedWorld):
         driver = Driver(shape, policy, first_attempt=first.first_attempt, check_invariants=True)
         if self._plans_alone:
             driver._guard = None
-        inherit(driver, first.inherited, self.now, policy)
+        driver.inherit(first.inherited, self.now)
         actor = DriverActor(system, driver, cluster._world, cluster._after)
         cluster._driver, cluster._actor, cluster._ends = driver, actor, JobEnds(driver)
         cluster._world.note, cluster._world.tell, cluster._world.wake = actor.note, actor.tell, None

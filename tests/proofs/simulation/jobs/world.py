@@ -137,7 +137,7 @@ class JobsWorld(StoredWorld):
             started_at=self.now,
             first_attempt=cluster.state.next_attempt_id,
             inherited=inherited,
-            paid=cluster._driver.paid,
+            paid=cluster._driver.policies.budget.paid,
         )
         cluster.record(self._trace)
 

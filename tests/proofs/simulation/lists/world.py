@@ -107,7 +107,7 @@ class ListWorld(JobsWorld):
     # -- kills ------------------------------------------------------------------------------------
 
     def _follow(self, first):
-        self.driver.paid.update(paid_among(self.providers))
+        self.driver.policies.budget.paid.update(paid_among(self.providers))
         super()._follow(first)
 
     def _write(self):

@@ -1,22 +1,29 @@
 """Numbers the rows that clients add to open matrices, and notices when a client has gone."""
 
-from collections.abc import Iterable
 from datetime import datetime, timedelta
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.driver.interfaces import AddRows
-from cluster_reconciler.decider import ExpandedShape, expand_shape
-from cluster_reconciler.decider.open_matrix import with_tasks
+from cluster_reconciler.decider.notices import MatrixAbandoned, ShapeWanted
+from cluster_reconciler.decider.open_matrix import closed, open_matrix_called, with_tasks
+from cluster_reconciler.decider.orders.shapes import grow
+from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.retry import later
-from cluster_reconciler.messages import LogicalNodeId, NodeGroupId, RunNodeGroupSpec, ShapeError
+from cluster_reconciler.decider.revision import UNCHANGED, Revision, Situation, offering
+from cluster_reconciler.messages import (
+    LogicalNodeId,
+    NodeGroupId,
+    RunNodeGroupSpec,
+    ShapeError,
+    ShapeRefused,
+)
 from cluster_reconciler.messages.matrix import Row, Rows, identity_of, why_no_matrix
 from cluster_reconciler.messages.shape import NODES_MAX, node_name
 
 _Numbers = dict[tuple[str, ...], int]
 
 
-class OpenMatrices:
+class MatrixPolicy:
     """Knows the number of each row of an open matrix, and when its client was last heard.
 
     Neither is stored.  After a takeover, a client gets the whole timeout to come back.
@@ -30,12 +37,26 @@ class OpenMatrices:
         """
         self._heard_at: dict[NodeGroupId, datetime] = {}
 
-    def add(
-        self, request: AddRows, desired: ExpandedShape, now: datetime
+    def add_rows(
+        self, situation: Situation, group: str, rows: Rows
+    ) -> tuple[Revision, list[LogicalNodeId]]:
+        """Add rows to an open matrix, and also return each row's node.  Raises ShapeRefused."""
+        if situation.is_draining:
+            raise ShapeRefused("the cluster is stopping: it takes no more rows")
+        old = situation.desired
+        desired, names = self._with_rows(open_matrix_called(group, old), rows, old)
+        self._heard_at[NodeGroupId(group)] = situation.now
+        if desired is old:
+            return Revision(needs_cycle=True), names
+        if desired.added_since(old):
+            return grow(situation, desired), names
+        return offering(desired, ShapeWanted(desired.shape)), names
+
+    def _with_rows(
+        self, group: RunNodeGroupSpec, rows: Rows, desired: ExpandedShape
     ) -> tuple[ExpandedShape, list[LogicalNodeId]]:
-        """Return the shape with the requested rows, and each row's node.  Raises ShapeError."""
-        group = _group_called(request.group, desired)
-        name, distinct = group.group_id, {identity_of(row): row for row in request.rows}
+        name = group.group_id
+        distinct = {identity_of(row): row for row in rows}
         if why := why_no_matrix([*distinct.values()], group.boot.env):
             raise ShapeError(f"group {name!r}: {why[0]}; {why[1]}")
         if sum(other.count for other in desired.shape.groups) + len(distinct) > NODES_MAX:
@@ -53,8 +74,8 @@ class OpenMatrices:
                 unused += number == unused
         if new or name in desired.shape.closed:
             desired = with_tasks(desired, name, new)
-        self._numbers[name], self._heard_at[name] = (desired.shape.rows[name], numbers), now
-        return desired, [node_name(name, numbers[identity_of(row)]) for row in request.rows]
+        self._numbers[name] = desired.shape.rows[name], numbers
+        return desired, [node_name(name, numbers[identity_of(row)]) for row in rows]
 
     def deadlines(self, desired: ExpandedShape, now: datetime) -> dict[NodeGroupId, datetime]:
         """Return when each open matrix closes, unless its client is heard before."""
@@ -63,34 +84,21 @@ class OpenMatrices:
             for name in desired.open
         }
 
-    def wake_at(
-        self, other: datetime | None, desired: ExpandedShape, now: datetime
-    ) -> datetime | None:
-        """Return when the next matrix closes, or `other` if that is earlier or none is open."""
-        if not desired.open:
-            return other
-        return min(filter(None, (other, *self.deadlines(desired, now).values())))
-
-    def abandoned(self, desired: ExpandedShape, now: datetime) -> list[NodeGroupId]:
-        """Start the timeout of each new open matrix, and return those whose timeout has passed."""
+    def close_abandoned(self, situation: Situation) -> Revision:
+        """Start the timeout of each new open matrix, and close those whose timeout has passed."""
+        desired = situation.desired
+        now = situation.now
         if not (desired.open or self._heard_at):
-            return []
+            return UNCHANGED
         self._heard_at = {name: self._heard_at.get(name, now) for name in desired.open}
-        return [name for name, end in self.deadlines(desired, now).items() if end <= now]
+        deadlines = self.deadlines(desired, now)
+        wake_at = min((end for end in deadlines.values() if end > now), default=None)
+        abandoned = [name for name, end in deadlines.items() if end <= now]
+        if not abandoned:
+            return Revision(wake_at=wake_at)
+        closing = offering(closed(abandoned, desired), *map(MatrixAbandoned, abandoned))
+        return replace(closing, wake_at=wake_at)
 
     def after_standstill(self, span: timedelta) -> None:
         """Extend the timeouts, since no client could be heard while this process was suspended."""
         self._heard_at = {name: later(at, span) for name, at in self._heard_at.items()}
-
-
-def closed(names: Iterable[str], desired: ExpandedShape) -> ExpandedShape:
-    """Return the shape in which the matrices of these groups are closed.  Raises ShapeError."""
-    groups = (_group_called(name, desired).group_id for name in names)
-    return expand_shape(replace(desired.shape, closed=(*desired.shape.closed, *groups)), desired)
-
-
-def _group_called(name: str, desired: ExpandedShape) -> RunNodeGroupSpec:
-    group = desired.lives.get(NodeGroupId(name))
-    if group is None or not group.open_matrix:
-        raise ShapeError(f"there is no group {name!r} with open_matrix = true; name such a group")
-    return group

@@ -1,9 +1,9 @@
 """A provider that answers with a machine that another node has."""
 
 import cluster_reconciler.messages as m
-from cluster_reconciler.actors.driver.admission import MachineOwners
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.testing.words import NO_JITTER, T0, group, lease, op, shape
+from cluster_reconciler.decider.folding.machine_owners import MachineOwners
 from cluster_reconciler.decider.release_rules import Rules
 from tests.kits.driver.driver_kit import Stepped, brief
 
@@ -92,3 +92,10 @@ def test_the_check_for_duplicate_machine_ids_uses_bounded_memory():
         made = m.OperationSucceeded(op(1, 1), m.LeaseCreated(lease(f"m-{number}")))
         assert machines.checked(c._driver.state.nodes, "g-0", made) is made
     assert len(machines._given) <= 1_010
+
+
+def test_a_machine_that_answers_no_create_is_left_to_the_fold():
+    c, _ = two_nodes()
+    unasked = m.OperationSucceeded(c.looked_up.operation, TAKEN)
+
+    assert MachineOwners().checked(c.state.nodes, "g-0", unasked) is unasked

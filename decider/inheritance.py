@@ -1,4 +1,4 @@
-"""The attempts that a driver takes over from an earlier process.
+"""Makes the first state of a driver that takes attempts over from an earlier process.
 
 Each attempt starts out as a request to create a machine whose outcome is unknown.  See "Taking
 over" in docs/design.md.
@@ -9,25 +9,22 @@ from datetime import datetime, timedelta
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.driver.driver import Driver
-from cluster_reconciler.decider import (
-    BeginDelete,
-    Life,
-    ManagedNode,
-    MarkDestroyed,
-    RetryPolicy,
-    later,
-    transitions,
-)
+from cluster_reconciler.decider import transitions
 from cluster_reconciler.decider.account import Account, Bill
+from cluster_reconciler.decider.life import Life
 from cluster_reconciler.decider.lives.gathering import taken_over
 from cluster_reconciler.decider.lives.groups import Groups
 from cluster_reconciler.decider.lives.rules import LifeRules
+from cluster_reconciler.decider.plan import BeginDelete, ExpandedShape, MarkDestroyed
+from cluster_reconciler.decider.retry import later
+from cluster_reconciler.decider.revision import Situation
 from cluster_reconciler.decider.state import (
     FIRST_SEQUENCE,
     LEASE_REQUESTED,
     Backlog,
+    ClusterState,
     Gathering,
+    ManagedNode,
     RetryState,
     assignment_of,
 )
@@ -37,6 +34,7 @@ from cluster_reconciler.messages import (
     NodeAttemptId,
     NodeGroupId,
     OperationId,
+    RetryPolicy,
 )
 from cluster_reconciler.messages.addresses import Addresses
 from cluster_reconciler.messages.pools import is_pooled
@@ -104,50 +102,57 @@ class Inherited(Struct, frozen=True, omit_defaults=True):
     """Since when each job that lists providers has had a task without a machine."""
 
 
-def inherit(driver: Driver, inherited: Inherited, now: datetime, retry: RetryPolicy) -> None:
-    """Load the nodes and costs that an earlier reconciler process left into a new driver.
-
-    Call this before the driver's first planning cycle.
-    """
+def inherited_state(situation: Situation, inherited: Inherited) -> ClusterState:
+    """Return the state of a new driver with the nodes, bills and waits of the earlier process."""
+    state = situation.state
+    desired = situation.desired
+    now = situation.now
     account = inherited.account or Account()
+    nodes = dict(state.nodes)
     for earlier in inherited.nodes:
-        node_id = earlier.spec.logical_node_id
-        wanted = driver.desired.nodes.get(node_id)
-        wanted = wanted and driver.desired.on(wanted, earlier.spec.provider)
-        # The decider is faster with the shape's own object.
-        spec = wanted if wanted is not None and wanted == earlier.spec else earlier.spec
-        node = _first_node(earlier, spec, now, retry)
+        spec = _shared_spec(earlier.spec, desired)
+        node = _first_node(earlier, spec, now, situation.retry)
         if earlier.bill is not None:
-            bill = earlier.bill.after_absence(
-                now, earlier.lasts, earlier.stopped_price, keeps_rate=earlier.keeps_rate
-            )
-            if earlier.stopped_price:
-                bill = bill.with_unconfirmed(bill.before - earlier.bill.before)
-            node = replace(node, bill=replace(bill, rate=0.0) if earlier.costs_nothing else bill)
+            node = replace(node, bill=_bill_after_absence(earlier, earlier.bill, now))
             account = account.changed(spec, None, node.bill, now)
-            driver.paid.add(spec.provider)
-        if earlier.cost is not None:
-            driver.costs[node_id] = earlier.cost
-        driver.state.nodes[node_id] = node
+        nodes[spec.logical_node_id] = node
     backlogs = {
         name: Backlog(min(at, now), taken_over_at=now) for name, at in inherited.waits_since.items()
     }
-    driver.state = replace(driver.state, account=account, backlogs=backlogs)
-    rules = LifeRules(driver.state, driver.desired, Groups(), now)
-    for node_id, node in driver.state.nodes.items():
-        if (
-            node.life is not None
-            and node.life.runs
-            and node.record.group_id in driver.desired.lives
-        ):
-            group_id = node.record.group_id
-            life = replace(node.life, inputs=rules.inputs(group_id), shared=rules.shared(group_id))
-            driver.state.nodes[node_id] = replace(node, life=life)
-    driver.restarts.update(inherited.restarts)
-    if driver.state.rules.limits_gangs:
-        for name, gathering in inherited.gatherings.items():
-            if (group := driver.desired.lives.get(name)) is not None:
-                driver.state.gatherings[name] = taken_over(gathering, group, now)
+    gatherings = {
+        name: taken_over(gathering, desired.lives[name], now)
+        for name, gathering in inherited.gatherings.items()
+        if name in desired.lives and state.rules.limits_gangs
+    }
+    state = replace(state, nodes=nodes, account=account, backlogs=backlogs)
+    _restore_inputs(state, desired, now)
+    return replace(state, gatherings=gatherings)
+
+
+def _shared_spec(spec: LogicalNodeSpec, desired: ExpandedShape) -> LogicalNodeSpec:
+    """Return the shape's own object if it equals `spec`, since that is faster to compare."""
+    wanted = desired.nodes.get(spec.logical_node_id)
+    wanted = wanted and desired.on(wanted, spec.provider)
+    return wanted if wanted is not None and wanted == spec else spec
+
+
+def _bill_after_absence(earlier: InheritedNode, stored: Bill, now: datetime) -> Bill:
+    bill = stored.after_absence(
+        now, earlier.lasts, earlier.stopped_price, keeps_rate=earlier.keeps_rate
+    )
+    if earlier.stopped_price:
+        bill = bill.with_unconfirmed(bill.before - stored.before)
+    return replace(bill, rate=0.0) if earlier.costs_nothing else bill
+
+
+def _restore_inputs(state: ClusterState, desired: ExpandedShape, now: datetime) -> None:
+    """Give the running commands in the new table of nodes their inputs, which are not stored."""
+    rules = LifeRules(state, desired, Groups(), now)
+    for node_id, node in state.nodes.items():
+        group = node.record.group_id
+        if node.life is not None and node.life.runs and group in desired.lives:
+            life = replace(node.life, inputs=rules.inputs(group), shared=rules.shared(group))
+            state.nodes[node_id] = replace(node, life=life)
 
 
 def _first_node(

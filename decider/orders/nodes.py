@@ -8,22 +8,30 @@ from datetime import datetime
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.driver.open_matrices import closed
-from cluster_reconciler.actors.driver.removals import without_nodes
-from cluster_reconciler.actors.system.text import listed
-from cluster_reconciler.decider import (
-    ClusterState,
-    ExpandedShape,
-    JobResult,
-    Life,
-    ManagedNode,
-    expand_shape,
-)
 from cluster_reconciler.decider.changes import is_unavailable
+from cluster_reconciler.decider.life import JobResult, Life
 from cluster_reconciler.decider.lives.groups import Condition, Groups
 from cluster_reconciler.decider.lives.pins import has_begun, with_old_settings
+from cluster_reconciler.decider.lives.pools import after_use
 from cluster_reconciler.decider.lives.results import results_of
-from cluster_reconciler.decider.state import DESTROYED, is_asked_to_move, is_live
+from cluster_reconciler.decider.notices import MovesOrdered, Ordered
+from cluster_reconciler.decider.open_matrix import closed
+from cluster_reconciler.decider.orders.removals import without_nodes
+from cluster_reconciler.decider.plan import ExpandedShape, expand_shape
+from cluster_reconciler.decider.revision import (
+    UNCHANGED,
+    NodeRevision,
+    Revision,
+    Situation,
+    offering,
+)
+from cluster_reconciler.decider.state import (
+    DESTROYED,
+    ClusterState,
+    ManagedNode,
+    is_asked_to_move,
+    is_live,
+)
 from cluster_reconciler.messages import (
     ClusterShape,
     LogicalNodeId,
@@ -36,58 +44,80 @@ from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.chosen_jobs import chosen_jobs
 from cluster_reconciler.messages.pools import is_pool
 from cluster_reconciler.messages.shape import ALL_LIVES, EVICTED, with_their_gangs
+from cluster_reconciler.messages.text import listed
 
 NAMED_MAX = 5
 _SUCCEEDED = JobResult.SUCCEEDED
 
 
-def ordered(
-    order: OrderNodes, state: ClusterState, desired: ExpandedShape, now: datetime
-) -> tuple[ExpandedShape, str]:
-    """Update the desired shape with `order`, a request to restart, stop, start or move nodes.
+def obey(situation: Situation, order: OrderNodes) -> Revision:
+    """Offer the shape that carries out an order about nodes.  Raises ShapeError."""
+    state = situation.state
+    desired = situation.desired
+    match order.verb:
+        case "move":
+            return _move(order, state, desired, situation.now)
+        case "evict":
+            after = _with_evictions(order, state, desired)
+        case "spare":
+            shape = replace(desired.shape, code=desired.shape.code | order.code)
+            after = expand_shape(shape, desired)
+        case "close":
+            after = closed(order.names, desired)
+        case "remove":
+            after = expand_shape(without_nodes(desired.shape, order.names), desired)
+        case "cancel":
+            after = _with_cancelled(order, state, desired, situation.now)
+        case _:
+            return _stop_or_start(order, state, desired, situation.now)
+    return offering(after, Ordered(order))
 
-    Return the new shape and a message that describes the request.  Raises ShapeError.
+
+def withdraw(situation: Situation, names: tuple[str, ...]) -> tuple[Revision, list[str]]:
+    """Cancel those of these jobs that have never begun, and return them too.  Raises ShapeError."""
+    nodes = situation.state.nodes
+    tasks = (task_called(name, situation.desired).logical_node_id for name in dict.fromkeys(names))
+    waiting: list[str] = [name for name in tasks if name not in nodes or not has_begun(nodes[name])]
+    if not waiting:
+        return UNCHANGED, []
+    return obey(situation, OrderNodes("cancel", tuple(waiting))), waiting
+
+
+def note_use(situation: Situation, machines: tuple[str, ...]) -> Revision:
+    """Restart the `idle_timeout` of the reused machines on which the user is working."""
+    used = filter(None, map(situation.state.nodes.get, map(LogicalNodeId, machines)))
+    nodes = [NodeRevision(after_use(node, situation.desired, situation.now)) for node in used]
+    return Revision(nodes=nodes, needs_cycle=True)
+
+
+def begin_anew(situation: Situation, order: OrderNodes) -> Revision:
+    """Reset the nodes that an order with a shape runs again.
+
+    The live nodes in `order.stale` repeat their `setup`.  The jobs that run from scratch are
+    forgotten, if their machines are gone.
     """
-    if order.verb == "move":
-        return _with_moves(order, state, desired, now)
-    if order.verb == "evict":
-        return _with_evictions(order, state, desired)
-    if order.verb == "spare":
-        shape = replace(desired.shape, code=desired.shape.code | order.code)
-        return expand_shape(shape, desired), "asked to let the jobs finish as they began"
-    if order.verb == "close":
-        return closed(order.names, desired), f"{listed(order.names)} expects no more rows"
-    if order.verb == "remove":
-        shape = without_nodes(desired.shape, order.names)
-        return expand_shape(shape, desired), f"asked to remove {listed(order.names)}"
-    if order.verb == "cancel":
-        return _with_cancelled(order, state, desired, now)
+    nodes = situation.state.nodes
+    afresh = nodes.keys() if order.verb == "anew" else set(order.afresh)
+    unprepared = []
+    forgotten = []
+    for name, node in nodes.items():
+        if node.life and name in order.stale and is_live(node):
+            unprepared.append(NodeRevision(replace(node, life=replace(node.life, set_up=""))))
+        elif name in afresh and node.life and node.record.stage is DESTROYED:
+            forgotten.append(name)
+    return Revision(nodes=unprepared, forgotten=forgotten)
+
+
+def _stop_or_start(
+    order: OrderNodes, state: ClusterState, desired: ExpandedShape, now: datetime
+) -> Revision:
     has_setting = any("=" in name and not _is_known(name, desired) for name in order.names)
     if order.verb == "start" and has_setting:
         order = replace(order, names=_chosen_jobs(order, desired))
-    after, text = _with_order(order, state, desired, now)
+    after = _with_order(order, state, desired, now)
     if order.verb in {"restart", "start"} and after.lives:
         _refuse_skipped(order, Groups.of(state, after, now), desired, after)
-    return after, text
-
-
-def begun_anew(
-    order: OrderNodes, state: ClusterState
-) -> list[tuple[LogicalNodeId, ManagedNode | None]]:
-    """Return the changes that reset nodes before jobs are rerun, as (node id, new state) pairs.
-
-    Each live node in `order.stale` is marked as needing its `setup` command again.  If the request
-    is to rerun jobs from scratch, each of those whose machine is destroyed is paired with None,
-    which means "delete this node's record".
-    """
-    changes: list[tuple[LogicalNodeId, ManagedNode | None]] = []
-    afresh = state.nodes.keys() if order.verb == "anew" else set(order.afresh)
-    for name, node in state.nodes.items():
-        if node.life and name in order.stale and is_live(node):
-            changes.append((name, replace(node, life=replace(node.life, set_up=""))))
-        elif name in afresh and node.life and node.record.stage is DESTROYED:
-            changes.append((name, None))
-    return changes
+    return offering(after, Ordered(order))
 
 
 def _refuse_skipped(
@@ -147,7 +177,7 @@ def _ways_on(job: NodeGroupId, groups: Groups, desired: ExpandedShape) -> str:
 
 def _with_cancelled(
     order: OrderNodes, state: ClusterState, desired: ExpandedShape, now: datetime
-) -> tuple[ExpandedShape, str]:
+) -> ExpandedShape:
     """Cancel the chosen jobs and their gangs, except those that are known to have succeeded."""
     shape = desired.shape
     chosen = with_their_gangs({*_chosen_jobs(order, desired)}, shape)
@@ -156,13 +186,7 @@ def _with_cancelled(
     # A job that succeeded while it was being stopped would otherwise still hold up the run.
     stopped = tuple(node for node in shape.stopped if node not in chosen)
     shape = replace(shape, stopped=stopped, cancelled=(*shape.cancelled, *unfinished))
-    return expand_shape(shape, desired), f"asked to cancel {listed(order.names)}"
-
-
-def not_begun(names: tuple[str, ...], state: ClusterState, desired: ExpandedShape) -> list[str]:
-    """Return those of the named jobs whose setup or command has never begun.  Raises ShapeError."""
-    tasks = (task_called(name, desired).logical_node_id for name in dict.fromkeys(names))
-    return [name for name in tasks if name not in state.nodes or not has_begun(state.nodes[name])]
+    return expand_shape(shape, desired)
 
 
 def task_called(name: str, desired: ExpandedShape) -> LogicalNodeSpec:
@@ -190,7 +214,7 @@ def _is_known(name: str, desired: ExpandedShape) -> bool:
 
 def _with_order(
     order: OrderNodes, state: ClusterState, desired: ExpandedShape, now: datetime
-) -> tuple[ExpandedShape, str]:
+) -> ExpandedShape:
     if not order.names:
         raise ShapeError(f"nothing to {order.verb}: name a node or a group")
     shape = replace(desired.shape, code=desired.shape.code | order.code)
@@ -231,8 +255,7 @@ def _with_order(
             lives.pop(node_id, None)
     shape = replace(shape, stopped=tuple(stopped), restarts=restarts, restart_lives=lives)
     shape = replace(shape, cancelled=tuple(cancelled))
-    verb = "run anew:" if order.verb == "anew" else order.verb
-    return expand_shape(shape, desired), f"asked to {verb} {listed(order.names)}"
+    return expand_shape(shape, desired)
 
 
 def _failed_machines(
@@ -259,44 +282,38 @@ def moving(state: ClusterState, shape: ClusterShape) -> set[LogicalNodeId]:
     return {node.record.logical_node_id for node in live}
 
 
-def _with_moves(
+def _move(
     order: OrderNodes, state: ClusterState, desired: ExpandedShape, now: datetime
-) -> tuple[ExpandedShape, str]:
-    """Mark the nodes named in `order` to move to other machines, and cancel all other pending
-    moves.
-
-    Return the updated shape and a message that describes the change.
-    """
-    before, names = moving(state, desired.shape), {*map(LogicalNodeId, order.names)}
-    new, staying, texts = sorted(names - before), sorted(before - names), []
+) -> Revision:
+    """Mark the nodes named in `order` to move to other machines, and cancel all other moves."""
+    before = moving(state, desired.shape)
+    names = {*map(LogicalNodeId, order.names)}
+    new = tuple(sorted(names - before))
+    staying = tuple(sorted(before - names))
     if new:
-        desired, _ = _with_order(OrderNodes("restart", tuple(new)), state, desired, now)
-        texts.append(f"asked to move {listed(new)}")
-    if staying:
-        texts.append(f"no longer asked to move {listed(staying)}")
+        desired = _with_order(OrderNodes("restart", new), state, desired, now)
     shape = desired.shape
     restarts = {node: attempt for node, attempt in shape.restarts.items() if node not in staying}
     lives = shape.restart_lives | dict.fromkeys(new, ALL_LIVES)
     lives = {node: life for node, life in lives.items() if node in restarts}
     shape = replace(shape, restarts=restarts, restart_lives=lives)
-    return expand_shape(shape, desired), "; ".join(texts) or "asked to move no further node"
+    return offering(expand_shape(shape, desired), MovesOrdered(new, staying))
 
 
 def _with_evictions(
     order: OrderNodes, state: ClusterState, desired: ExpandedShape
-) -> tuple[ExpandedShape, str]:
+) -> ExpandedShape:
     """Record in the desired shape that the nodes named in `order` must leave their machines
     immediately.
 
-    Return (updated shape, message for the user).  Unlike a restart request, this is not extended to
-    the other nodes of a group that runs together.
+    Unlike a restart request, this is not extended to the other members of a gang.
     """
     nodes = (state.nodes.get(LogicalNodeId(name)) for name in order.names)
     going = {node.record.logical_node_id: node.attempt for node in nodes if node}
     shape = desired.shape
     lives = shape.restart_lives | dict.fromkeys(going, EVICTED)
     shape = replace(shape, restarts=shape.restarts | going, restart_lives=lives)
-    return expand_shape(shape, desired), f"asked to move {listed(order.names)} at once"
+    return expand_shape(shape, desired)
 
 
 def _is_meant(order: OrderNodes, node: ManagedNode, shape: ClusterShape) -> bool:

@@ -1,0 +1,192 @@
+"""Defines what a rule tells the user about its decision.
+
+A notice holds only facts.  `actors/reports/notices.py` puts each into words.
+"""
+
+from typing import final
+
+from msgspec import Struct
+
+from cluster_reconciler.decider.account import Account
+from cluster_reconciler.decider.life import Life
+from cluster_reconciler.decider.lives.hosts import Standing
+from cluster_reconciler.decider.state import Availability, Gathering
+from cluster_reconciler.messages import (
+    ClusterShape,
+    LogicalNodeId,
+    NodeGroupId,
+    OrderNodes,
+    ProviderKind,
+    RunNodeGroupSpec,
+)
+
+# -- why the shape has changed --------------------------------------------------------------------
+
+
+@final
+class ShapeWanted(Struct, frozen=True):
+    """The caller has declared this shape."""
+
+    shape: ClusterShape
+
+
+@final
+class Ordered(Struct, frozen=True):
+    """The caller has given this order."""
+
+    order: OrderNodes
+
+
+@final
+class MovesOrdered(Struct, frozen=True):
+    """The set of the nodes that must move to another machine has changed."""
+
+    new: tuple[LogicalNodeId, ...]
+    staying: tuple[LogicalNodeId, ...]
+    """The nodes that no longer have to move."""
+
+
+@final
+class MatrixAbandoned(Struct, frozen=True):
+    """An open matrix is closed, because its client has been silent for its `idle_timeout`."""
+
+    group: NodeGroupId
+
+
+@final
+class PoolEnlarged(Struct, frozen=True):
+    """A group with `reuse` may rent a machine in place of a stopped one that does not start."""
+
+    group: NodeGroupId
+
+
+@final
+class PinReleased(Struct, frozen=True):
+    """A job that had kept its earlier settings has failed, and runs again with the latest."""
+
+    node: LogicalNodeId
+
+
+ShapeNotice = ShapeWanted | Ordered | MovesOrdered | MatrixAbandoned | PoolEnlarged | PinReleased
+
+# -- what happens to a node -----------------------------------------------------------------------
+
+
+@final
+class JobOvertaken(Struct, frozen=True):
+    """The job runs again, because a job in its `after` has changed."""
+
+
+@final
+class PresumptionFailed(Struct, frozen=True):
+    """The job runs again, because the repeat of `earlier` may have given other files."""
+
+    earlier: LogicalNodeId
+
+
+@final
+class HostLeft(Struct, frozen=True):
+    """The job leaves its host, either unused or with refunded tries."""
+
+    was: Life
+    now: Life
+    host: str
+
+
+@final
+class TriesRefunded(Struct, frozen=True):
+    """The task gets tries back, because another provider does better."""
+
+    was: Life
+    now: Life
+
+
+@final
+class ProviderLeft(Struct, frozen=True):
+    """The waiting task leaves its provider."""
+
+    provider: ProviderKind
+    availability: Availability
+    """The state of the provider's entry once the task has left."""
+
+
+NodeNotice = JobOvertaken | PresumptionFailed | HostLeft | TriesRefunded | ProviderLeft
+
+# -- what a policy has found ----------------------------------------------------------------------
+
+
+@final
+class BudgetSpent(Struct, frozen=True):
+    """The run stops, because it has nearly reached `budget.total`."""
+
+    account: Account
+
+
+@final
+class RentalsEnded(Struct, frozen=True):
+    """Only the free providers go on, because the run has nearly reached `budget.total`."""
+
+    account: Account
+
+
+@final
+class HostAvoided(Struct, frozen=True):
+    """A host gets no more jobs of a group."""
+
+    host: str
+    group: NodeGroupId
+    standing: Standing
+    jobs: frozenset[LogicalNodeId]
+    """The jobs whose failures are the reason."""
+
+
+@final
+class HostCleared(Struct, frozen=True):
+    """An avoided host gets the group's jobs again."""
+
+    host: str
+    group: NodeGroupId
+
+
+@final
+class GatheringChanged(Struct, frozen=True):
+    """A gang's wait for its missing machines has entered another phase."""
+
+    group: RunNodeGroupSpec
+    old: Gathering
+    new: Gathering
+    lacking: frozenset[LogicalNodeId]
+    holding: frozenset[LogicalNodeId]
+    has_files: bool
+    """Whether a member's command has run on a machine that the gang would give back."""
+
+
+@final
+class ProviderSetAside(Struct, frozen=True):
+    """A listed provider gets no more tasks of a job."""
+
+    provider: ProviderKind
+    group: NodeGroupId
+    tasks: frozenset[LogicalNodeId]
+    """The tasks whose failures are the reason, or none if its machines were unusable."""
+
+
+@final
+class ProviderCleared(Struct, frozen=True):
+    """A provider that was set aside gets the job's tasks again."""
+
+    provider: ProviderKind
+    group: NodeGroupId
+
+
+PolicyNotice = (
+    BudgetSpent
+    | RentalsEnded
+    | HostAvoided
+    | HostCleared
+    | GatheringChanged
+    | ProviderSetAside
+    | ProviderCleared
+)
+
+ClusterNotice = ShapeNotice | PolicyNotice

@@ -1,0 +1,98 @@
+"""What an order about nodes changes."""
+
+import pytest
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.testing.words import group, shape
+from cluster_reconciler.decider.notices import Ordered
+from cluster_reconciler.decider.orders.nodes import begin_anew, obey, withdraw
+from cluster_reconciler.decider.revision import UNCHANGED
+from cluster_reconciler.messages import OrderNodes, ShapeError
+from tests.kits.decider.lives_kit import World, grid, job, service
+from tests.kits.decider.situations import empty, revised, situation_of
+
+pytestmark = pytest.mark.usefixtures("quiet_log")
+
+
+def after(situation, verb, *names):
+    return obey(situation, OrderNodes(verb, names)).offer.desired
+
+
+def test_removing_a_node_leaves_a_gap_and_raises_the_generation():
+    desired = after(empty(shape(group(count=3))), "remove", "g-1")
+
+    assert ([*desired.nodes], desired.shape.generation) == (["g-0", "g-2"], 2)
+    with pytest.raises(ShapeError, match="the nodes of g are g-0, g-2"):
+        after(empty(desired.shape), "stop", "g-1")
+
+
+WITH_A_CLIENT = shape(group(count=3), service("client", env={"DB": "address:g-1"}), job("train"))
+
+
+def test_a_node_beyond_those_whose_addresses_are_used_can_be_removed():
+    desired = after(empty(WITH_A_CLIENT), "remove", "g-2")
+
+    assert desired.members["g"] == ("g-0", "g-1")
+
+
+@pytest.mark.parametrize(
+    ("names", "says"),
+    [
+        ((), "nothing to remove"),
+        (("g",), "g is a group"),
+        (("g-3",), "there is no node 'g-3'"),
+        (("train-0",), "it is a job; cancel it instead"),
+        (("g-1",), "env DB of group client asks for its address"),
+        (("g-0", "g-2"), "the count of g must stay above 1"),
+    ],
+)
+def test_a_removal_that_the_shape_cannot_express_is_refused(names, says):
+    with pytest.raises(ShapeError, match=says):
+        after(empty(WITH_A_CLIENT), "remove", *names)
+
+
+def test_a_setting_starts_the_cancelled_tasks_that_have_it():
+    cancelled = after(empty(shape(grid("a", "b"))), "cancel", "g")
+
+    offer = obey(empty(cancelled.shape), OrderNodes("start", ("x=b",))).offer
+
+    assert [*offer.desired.nodes] == ["g-1"]
+    assert [*offer.notices] == [Ordered(OrderNodes("start", ("g-1",)))]
+
+
+def test_a_job_that_has_begun_is_not_withdrawn():
+    world = World(job())
+
+    assert withdraw(situation_of(world), ("g-0",)) == (UNCHANGED, [])
+
+
+def test_a_group_that_has_reached_max_failures_does_not_keep_another_from_restarting():
+    world = World(job(count=3, retries=0, max_failures=1, parallel=1), job("other"))
+    world.exit("g-0", code=1)
+
+    desired = after(situation_of(world), "restart", "other")
+
+    assert [*desired.shape.restarts] == ["other-0"]
+
+
+def test_a_running_step_can_be_restarted_although_the_repeat_of_the_step_before_has_failed():
+    world = World(job("first", retries=0), job("second", after=("first",)))
+    world.exit("first-0")
+    world.order("restart", "first")
+    world.exit("first-0", code=1)
+
+    desired = after(situation_of(world), "restart", "second")
+
+    assert "second-0" in desired.shape.restarts
+
+
+def test_running_anew_forgets_the_finished_jobs_and_repeats_a_stale_setup():
+    world = World(job(), service("server", setup="prepare"))
+    world.exit("g-0", "server-0")
+    order = replace(OrderNodes("anew", ("g",)), stale=("server-0",))
+    assert world.node("server-0").life.set_up
+
+    revision = begin_anew(situation_of(world), order)
+
+    assert revision.forgotten == ["g-0"]
+    assert revised(revision)["server-0"].life.set_up == ""
