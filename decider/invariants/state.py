@@ -14,6 +14,8 @@ from cluster_reconciler.decider.invariants.limits import check_account, check_bi
 from cluster_reconciler.decider.invariants.lives import nodes_with_lives, why_unsettled
 from cluster_reconciler.decider.invariants.node import check_node
 from cluster_reconciler.decider.invariants.plan import KIND_OF, check_actions
+from cluster_reconciler.decider.lives.backlog import with_room
+from cluster_reconciler.decider.lives.groups import Groups
 from cluster_reconciler.decider.plan import ExpandedShape, ReconcilePlan
 from cluster_reconciler.decider.reconcile import reconcile
 from cluster_reconciler.decider.state import ClusterState, ManagedNode
@@ -65,6 +67,8 @@ def check_plan(
     same = (observed.nodes, desired.nodes, desired.shape.limits) == (nodes, specs, limits)
     _check_inputs_kept(same)
     _check_same_plan(plan, again)
+    if desired.provider_lists:
+        observed = with_room(observed, desired, Groups.of(observed, desired, now), now)
     check_actions(observed, desired, now, plan)
 
 

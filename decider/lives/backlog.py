@@ -63,7 +63,7 @@ _BY_AGE = attrgetter("attempt")
 
 
 class BacklogStep(Struct, frozen=True, gc=False):
-    """The changes that the driver must make for one job before it plans."""
+    """The changes for one job that come before the plan."""
 
     backlog: Backlog
     leaving: tuple[ManagedNode, ...]
@@ -90,6 +90,26 @@ def advance(
     marked = tuple(replace(task, life=replace(life_of(task), leaves=True)) for task in leaving)
     wake_at = min((moment for moment in survey.moments() if moment > now), default=None)
     return BacklogStep(survey.backlog(), marked, wake_at)
+
+
+def with_room(
+    observed: ClusterState, desired: ExpandedShape, groups: Groups, now: datetime
+) -> ClusterState:
+    """Return the state with the room of each job that lists providers, for the plan at `now`.
+
+    In a driver's cycle the policy has just found it.  Any other caller's state lacks it.
+    """
+    known = observed.backlogs
+    if not (known or desired.provider_lists):
+        return observed
+    has_all_jobs = known.keys() == desired.provider_lists.keys()
+    if has_all_jobs and all(backlog.room is not None for backlog in known.values()):
+        return observed
+    backlogs = {
+        name: _Survey(known.get(name, Backlog()), name, groups, observed, desired, now).backlog()
+        for name in desired.provider_lists
+    }
+    return replace(observed, backlogs=backlogs)
 
 
 def without_standstill(backlog: Backlog, span: timedelta) -> Backlog:

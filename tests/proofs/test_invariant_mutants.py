@@ -89,7 +89,7 @@ def seen():
     return None
 
 
-_DECIDE = "    decisions = _in_order(_decisions(observed, expanded, now), observed, now)\n"
+_DECIDE = "    decisions = _in_order(_decisions(observed, expanded, groups, now), observed, now)\n"
 _APPLY = "self._put(node_id, node)\n"
 
 FAULTS = {

@@ -1,0 +1,83 @@
+"""The public planners place the tasks of a job that lists providers as a driver does."""
+
+import pytest
+
+from cluster_reconciler.actors.testing.words import shape
+from cluster_reconciler.decider import (
+    ClusterState,
+    IncrementalReconciler,
+    Insert,
+    check_plan,
+    expand_shape,
+    reconcile,
+)
+from tests.kits.decider.lives_kit import job
+from tests.kits.decider.several_providers import Several, entry, sweep
+
+pytestmark = pytest.mark.usefixtures("quiet_log")
+
+
+def incremental(state, desired, now):
+    return IncrementalReconciler().reconcile(state, expand_shape(desired), now)
+
+
+both_planners = pytest.mark.parametrize("planner", [reconcile, incremental])
+
+
+def placed(plan):
+    return [action.desired.provider for action in plan.actions if isinstance(action, Insert)]
+
+
+@both_planners
+@pytest.mark.parametrize(
+    ("entries", "expected"),
+    [
+        ((entry("desk", 1), entry("lab", 2)), ["desk", "lab", "lab"]),
+        ((entry("desk", 1), entry("spot", 2, wait=60)), ["desk"]),
+        ((entry("desk"), entry("lab", 2)), ["desk"]),
+    ],
+    ids=["each entry's parallel", "an entry with a wait", "an entry that has yet to answer"],
+)
+def test_the_first_plan_fills_the_entries_as_the_first_cycle_does(planner, entries, expected):
+    tasks = sweep(6, *entries)
+    world = Several(tasks, desk=9, lab=9)
+    world.cluster.step()
+
+    plan = planner(ClusterState(), shape(tasks), world.now)
+
+    assert placed(plan) == expected
+    assert [node.record.desired.provider for node in world.cluster.state.nodes.values()] == expected
+
+
+@both_planners
+def test_a_plan_from_a_drivers_state_does_not_use_the_same_room_again(planner):
+    tasks = sweep(6, entry("desk", 1), entry("lab", 2))
+    world = Several(tasks, desk=9, lab=9)
+    world.cluster.step()
+
+    plan = planner(world.cluster.state, shape(tasks), world.now)
+
+    assert placed(plan) == []
+
+
+@both_planners
+def test_a_plan_from_a_drivers_state_follows_an_edit_of_the_list(planner):
+    world = Several(sweep(6, entry("desk", 1), entry("lab", 2)), desk=9, lab=9)
+    world.run(1)
+    wider = sweep(6, entry("desk", 1), entry("lab", 2), entry("memory", 1))
+
+    with_a_third = planner(world.cluster.state, shape(wider, generation=2), world.now)
+    without_a_list = planner(world.cluster.state, shape(job(count=6), generation=2), world.now)
+
+    assert placed(with_a_third) == ["memory"]
+    assert placed(without_a_list) == ["memory"] * 3
+
+
+def test_the_public_check_accepts_a_first_plan_with_a_list():
+    desired = expand_shape(shape(sweep(6, entry("desk", 1), entry("lab", 2))))
+    now = Several(job()).now
+    plan = reconcile(ClusterState(), desired, now)
+
+    check_plan(ClusterState(), desired, now, plan)
+
+    assert plan.held_back == ("g-3", "g-4", "g-5")
