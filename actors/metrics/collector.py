@@ -84,7 +84,7 @@ class MetricsCollector:
         self, cluster: AnyCluster, name: str | None, why_stalled: WhyStalled | None = None
     ) -> None:
         assembly = internals_of(cluster).assembly
-        name = str(assembly.driver.desired.shape.run_id) if name is None else name
+        name = str(assembly.view.desired.shape.run_id) if name is None else name
         if not (isinstance(name, str) and name and name.isprintable()):
             raise ValueError(f"name: expected a printable text, found {name!r}")
         with self._lock:

@@ -135,12 +135,12 @@ class CensusTaker:
             return self._latest
 
     def _take(self) -> Census:
-        assembly, driver = self._assembly, self._assembly.driver
+        assembly, view = self._assembly, self._assembly.view
         while True:
-            desired, state = driver.desired, assembly.state()
-            if desired is driver.desired:
+            desired, state = view.desired, view.state()
+            if desired is view.desired:
                 break
-        status = cluster_status(state, desired, assembly.clock.now(), restarts=driver.restarts)
+        status = cluster_status(state, desired, assembly.clock.now(), restarts=view.restarts())
         status = assembly.usage.added_to(assembly.notices.added_to(status))
         groups = {group.group_id: GroupCensus() for group in desired.shape.groups}
         for node in status.nodes:
@@ -175,7 +175,7 @@ def values_of(assembly: Assembly, census: Census) -> Iterator[MetricValue]:
     Counters that are still zero are included, because Prometheus would otherwise miss their first
     increase.
     """
-    totals = dict(assembly.driver.totals)
+    totals = assembly.view.totals()
     for name in sorted({*census.groups, *(name for name, _ in totals)}):
         group, labels = census.groups.get(name) or GroupCensus(), {"group": str(name)}
         for state in STATES:

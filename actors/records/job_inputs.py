@@ -14,7 +14,7 @@ from time import monotonic
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.driver.driver import Driver
+from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.records.groups import portable_digest
 from cluster_reconciler.actors.records.summary import is_absent
 from cluster_reconciler.decider import Life, ManagedNode
@@ -55,7 +55,7 @@ class JobInputs:
         self,
         fingerprinter: Fingerprinter,
         linking: Collection[str],
-        driver: Driver,
+        view: DriverView,
         to_wall_time: Callable[[datetime], datetime],
         correct: Callable[[JobRecord, Inputs], None],
     ) -> None:
@@ -66,7 +66,7 @@ class JobInputs:
         """
         self._fingerprinter = fingerprinter
         self._linking = linking
-        self._driver = driver
+        self._view = view
         self._to_wall_time = to_wall_time
         self._correct = correct
         self._copies: dict[NodeAttemptId, Inputs | None] = {}
@@ -88,7 +88,7 @@ class JobInputs:
 
         Call this before the cluster handles its first message.
         """
-        for node in self._driver.state.nodes.values():
+        for node in self._view.nodes().values():
             # Without a stored start time, the node bears the time of the takeover.
             is_dated = node.started_at != node.retry.ambiguous_since
             self._taken_over[node.attempt] = node.started_at if is_dated else None
@@ -208,7 +208,7 @@ class JobInputs:
             return self._taken_over.get(node.attempt, node.started_at)
         if node.record.desired.provider in self._linking:
             return life.began_at
-        machine = self._driver.state.nodes.get(life.place.node) if life.place else node
+        machine = self._view.node(life.place.node) if life.place else node
         if machine is None or (life.place and machine.attempt != life.place.attempt):
             return None
         return self._taken_over.get(machine.attempt, machine.started_at)

@@ -17,6 +17,7 @@ from msgspec import Struct
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.inherited import inherit
 from cluster_reconciler.actors.driver.job_ends import JobEnds
+from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.records.recorder import Recorder
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.runtime.drain_time import fit_stops_to_calls
@@ -53,7 +54,7 @@ from cluster_reconciler.actors.system.describe import OPERATIONS
 from cluster_reconciler.actors.system.spawning import ThreadSpawner
 from cluster_reconciler.actors.system.text import one_line
 from cluster_reconciler.actors.system.timers import ThreadTimers
-from cluster_reconciler.decider import ClusterState, ManagedNode, RetryPolicy, later
+from cluster_reconciler.decider import ManagedNode, RetryPolicy, later
 from cluster_reconciler.decider.state import is_live, lifecycle_of
 from cluster_reconciler.executors import Executors
 from cluster_reconciler.executors.backlog import BackgroundQueue
@@ -147,7 +148,8 @@ def _dead_leftovers(takeover: Takeover) -> dict[AttemptIdentity, ListedLease]:
 class Assembly:
     """Creates, connects and stops a cluster's components: its driver, executors and monitors.
 
-    Any thread may call its methods.
+    Any thread may call its methods.  Only the setup and `_handled` use `driver`.  All other code
+    reads `view`, which tests/project/test_structure.py checks.
     """
 
     delivery: EventDelivery | None = None
@@ -194,6 +196,7 @@ class Assembly:
         )
         self.driver.paid.update(paid_among(providers))
         self.actor = DriverActor(self._system, self.driver, self.host, self._handled, self._wall)
+        self.view = DriverView(self.driver)
         self._faults = ProviderFaults(self.clock, self.host.happened)
         self._executors = Executors(
             shape.run_id,
@@ -208,11 +211,11 @@ class Assembly:
         self._follow_jobs(resumed.store if resumed else None, now)
         self.call_counts = self._executors.counts
         self._spending = RunSpending(
-            providers, self.clock, lambda: self.driver.desired.shape, self.state, self._observed
+            providers, self.clock, lambda: self.view.desired.shape, self.view.state, self._observed
         )
         self._writer = self._resume(resumed, now) if resumed else None
         self._ends = JobEnds(self.driver)
-        self._withdrawals = _withdrawals_for(self.driver, providers)
+        self._withdrawals = _withdrawals_for(self.view, providers)
         self.host.connect(self.actor, self.driver, self._executors, self._trace)
         self._lock, self._closed = threading.Lock(), threading.Event()
         self._warnings: dict[str, str] = {
@@ -225,24 +228,24 @@ class Assembly:
     def _make_monitors(self, providers: Sequence[Provider]) -> None:
         self._lease_checks: dict[ProviderKind, LeaseCheck] = {}
         self.notices = ProviderNotices(self.clock, self._warn, self.host.happened, self.lost)
-        self.hosts = HostDrain(providers, self.driver, self.state, self.actor.tell, self._warn)
+        self.hosts = HostDrain(providers, self.view, self.actor.tell, self._warn)
         self.copies = RunCheckpoints(
-            providers, self.driver, self._provenance, self._observed, self._warn
+            providers, self.view, self._provenance, self._observed, self._warn
         )
-        self.usage = RunUsage({p.kind: p for p in providers}, lambda: self.driver.state.nodes)
+        self.usage = RunUsage({p.kind: p for p in providers}, self.view.nodes)
 
     def _follow_jobs(self, store: RunStore | None, now: datetime) -> None:
-        self._provenance = Provenance(lambda: self.driver.state, store, now)
+        self._provenance = Provenance(self.view, store, now)
         linking = by_kind(self._providers, lambda can: can.links_inputs or None)
         self.recorder = Recorder(
-            self.driver,
+            self.view,
             self._settings.records or store,
             self._provenance.origin_of,
             self._wall.moment,
             self._warn,
             linking,
         )
-        self._live = RunLiveFiles(self._providers, self.driver, self._wall.moment)
+        self._live = RunLiveFiles(self._providers, self.view, self._wall.moment)
         self._results: BackgroundQueue[ClusterEvent] = BackgroundQueue(
             "results", self._publish_when_stored, 1
         )
@@ -253,7 +256,7 @@ class Assembly:
         if type(command) is CreateLease and self._awaits_contact(provisioner, command):
             return CreateDeferred(POLL, command.price_max)
         self.recorder.before_call(provisioner.identity.node, command)
-        command = with_left_out(command, self.driver.desired.shape)
+        command = with_left_out(command, self.view.desired.shape)
         outcome = self._provenance.carry_out(provisioner, command)
         self.recorder.after_call(provisioner.identity.node, outcome)
         return outcome
@@ -261,7 +264,7 @@ class Assembly:
     def _awaits_contact(self, provisioner: Provisioner, create: CreateLease) -> bool:
         """Return whether a new order must wait for its provider's answer.  Raises CallFailed."""
         provider = create.spec.provider
-        has_list = create.spec.group_id in self.driver.desired.provider_lists
+        has_list = create.spec.group_id in self.view.desired.provider_lists
         is_newly_listed = has_list and provider not in self._first_providers
         only_looks = create.adopt_only or provisioner.lease.unresolved or provisioner.lease.known
         if only_looks or not (self._takeover.contact or is_newly_listed):
@@ -296,7 +299,7 @@ class Assembly:
     def _resume(self, resumed: Resumed, now: datetime) -> StoreWriter:
         inherit(self.driver, resumed.first.inherited, now, self._settings.retry)
         record = StoredStateTracker(
-            self.driver, resumed.first, self._wall.moment, keeps_pauses=resumed.store.keeps_pauses
+            self.view, resumed.first, self._wall.moment, keeps_pauses=resumed.store.keeps_pauses
         )
         writer = StoreWriter(resumed.store, record, resumed.aside, partial(self._warn, "store"))
         writer.before_write = self.recorder.before_store
@@ -340,13 +343,15 @@ class Assembly:
             if can.notices is not None:
                 can.notices.send_notices_to(self.notices)
             if can.avoidance is not None:
-                can.avoidance.watch_avoided_hosts(self._avoided_by)
+                can.avoidance.watch_avoided_hosts(self.view.hosts_avoided_by)
             if can.name_collisions is not None and can.is_paid:
-                shape = self.driver.desired.shape
+                shape = self.view.desired.shape
                 warn = partial(self._warn, step=Step.NAME_COLLISION)
                 watch_name_collisions(can.name_collisions, shape, warn, self._closed)
         self._spending.begin()
-        demand = RunDemand(self.clock, lambda: self.driver.desired, self.state, self._ends.barred)
+        demand = RunDemand(
+            self.clock, lambda: self.view.desired, self.view.state, self._ends.barred
+        )
         demand.tell(self._providers)
         if isinstance(self._swarm, SwarmListener):
             self._swarm.report_doubts(self._missing)
@@ -356,7 +361,7 @@ class Assembly:
             for text in resumed.warnings:
                 self._warn(text, text)
             self._writer.start()
-        self._live.look(self.driver.state.nodes)
+        self._live.look(self.view.nodes())
         self.actor.start_contained()
         for check in self._lease_checks.values():
             check.start()
@@ -372,7 +377,7 @@ class Assembly:
             kind = ProviderKind(provider.kind)
             check = LeaseCheck(
                 provider,
-                self.driver.desired.shape.run_id,
+                self.view.desired.shape.run_id,
                 self._settings.lease_check,
                 self.clock,
                 known=partial(self._known_leases, kind),
@@ -402,25 +407,7 @@ class Assembly:
             shown = tuple(self._warnings.values())
         if isinstance(self._swarm, SwarmListener):
             shown += self._swarm.warnings()
-        return (*shown, *self._faults.warnings(self.driver.state.nodes))
-
-    def state(self) -> ClusterState:
-        """Return a copy of the last known state of the cluster's nodes.
-
-        Use it only for reports, because the nodes may have been read at slightly different moments.
-        """
-        while True:
-            state = self.driver.state
-            try:
-                return state.copied()
-            except RuntimeError:  # The driver has added a node during the copy.
-                continue
-
-    def _avoided_by(self, node_id: LogicalNodeId) -> frozenset[str]:
-        node = self.driver.state.nodes.get(node_id)
-        return (
-            frozenset() if node is None else self.driver.hosts.avoided_by(node, self.driver.state)
-        )
+        return (*shown, *self._faults.warnings(self.view.node))
 
     def unknown_leases(self) -> list[ListedLease]:
         """Return the run's leaked machines: those that a provider lists for this run, but that no
@@ -462,7 +449,7 @@ class Assembly:
             identity_in(node.record.run_id, node_id, node.attempt): (
                 node.record.lease.lease_id if node.record.lease and is_live(node) else None
             )
-            for node_id, node in self.state().nodes.items()
+            for node_id, node in self.view.nodes().items()
             if node.record.desired.provider == kind
         }
 
@@ -480,8 +467,8 @@ class Assembly:
             self._results.put(event, size=0)
         self.host.held.clear()
         if self._withdrawals:
-            self._withdrawals.look(self._ends.halted)
-        self._faults.look(self.driver.state.nodes, self.driver.touched)
+            self._withdrawals.look(self.driver.touched, self._ends.halted)
+        self._faults.look(self.view.node, self.driver.touched)
         self.copies.look(self.driver.touched)
         self._spending.note_lag(self._wall.lag)
         for node_id in self.driver.amended:
@@ -513,7 +500,7 @@ class Assembly:
         """Warn if a provider reports a service's join, although the program has its own swarm."""
         if self._settings.host_judges or isinstance(self._swarm, SwarmListener):
             return
-        node = self.driver.state.nodes.get(joined)
+        node = self.view.node(joined)
         if node is not None and not lifecycle_of(node).is_job:
             cause = "a provider declares nodes ready without asking your `swarm`"
             self._warn("swarm", f'{cause}; to decide that alone, pass membership="host"')
@@ -525,7 +512,7 @@ class Assembly:
         A provider may keep listing a destroyed machine for a while, and the check would otherwise
         treat it as leaked.
         """
-        node = self.driver.state.nodes.get(result.node)
+        node = self.view.node(result.node)
         if node is not None and node.attempt == result.operation.attempt and node.record.lease:
             record = node.record
             identity = identity_in(record.run_id, result.node, node.attempt)
@@ -552,7 +539,7 @@ class Assembly:
         self._observed(identity, NodeLost(text, self._exit_code(identity)))
 
     def _exit_code(self, identity: AttemptIdentity) -> int | None:
-        node = self.driver.state.nodes.get(identity.node)
+        node = self.view.node(identity.node)
         if node is None:
             return None
         kind = node.record.desired.provider
@@ -616,7 +603,7 @@ class Assembly:
     def _forget_used_providers(self) -> None:
         """Let the next run with this state file begin with no used provider."""
         resumed = self._takeover.resumed
-        is_over = self.driver.draining and not self.driver.state.nodes
+        is_over = self.view.draining and not self.view.nodes()
         if resumed and self._takeover.contact and is_over:
             forget_used(resumed.store.path)
 
@@ -630,12 +617,13 @@ class Assembly:
 
         def close_recorder() -> None:
             nonlocal deadline
-            self.recorder.close(self.state())  # It has its own limit, which is long after a drain.
+            # It has its own limit, which is long after a drain.
+            self.recorder.close(self.view.state())
             deadline = monotonic() + CLOSE_TIMEOUT.total_seconds()
 
         def publish_results() -> None:
             nonlocal deadline
-            if self.driver.draining:  # No takeover will repeat the events, so outlast a slow disk.
+            if self.view.draining:  # No takeover will repeat the events, so outlast a slow disk.
                 begun = monotonic()
                 self._results.settle(3 * WAIT_S)
                 deadline += monotonic() - begun
@@ -755,10 +743,10 @@ def _close_within(provider: Provider, timeout: timedelta) -> None:
         logger.warning("provider {} has not closed within {}: left alone", provider.kind, seconds)
 
 
-def _withdrawals_for(driver: Driver, providers: Sequence[Provider]) -> "Withdrawals | None":
+def _withdrawals_for(view: DriverView, providers: Sequence[Provider]) -> "Withdrawals | None":
     """Return the monitor that takes back queued jobs, if one of the providers has a queue."""
     if not by_kind(providers, lambda can: can.withdraw_start):
         return None
     from cluster_reconciler.actors.runtime.monitors import withdrawals  # noqa: PLC0415
 
-    return withdrawals.Withdrawals(driver, providers)
+    return withdrawals.Withdrawals(view, providers)

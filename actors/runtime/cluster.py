@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.interfaces import StatusQuery, UpdateRetry
 from cluster_reconciler.actors.driver.moment import Moment
+from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.reports.details import described
 from cluster_reconciler.actors.reports.events import ClusterEvent
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
@@ -103,11 +104,10 @@ class RunningCluster(Orders):
         self._unattended = {p.kind: t for p in providers if (t := unattended_of(p)) is not None}
         self._assembly = assembly
         self._actor = assembly.actor
-        self._driver = assembly.driver
         self._news = assembly.host.news
         self._providers = tuple(providers)
         self._snapshots = snapshots
-        self._images = Images(providers, lambda: self._driver.desired.shape, self._snapshots.images)
+        self._images = Images(providers, lambda: self._view.desired.shape, self._snapshots.images)
         self._seed = settings.retry.seed
         self._ending = threading.Lock()
         """The lock held during shutdown, so that a second `close` waits for the first."""
@@ -137,10 +137,14 @@ class RunningCluster(Orders):
         )
         self._actor.watch(self._calls.driver_died)
 
+    @property
+    def _view(self) -> DriverView:
+        return self._assembly.view
+
     def _before_drain(self) -> None:
         for hook in self.internals.hooks.before_drain:
             hook()
-        if self._driver.desired.lives and not self.is_draining:
+        if self._view.desired.lives and not self.is_draining:
             with suppress(ClusterError):  # The drain meets the same error, and reports it.
                 self.internals.keep_last_jobs(partial(self.status, details=False))
 
@@ -155,7 +159,7 @@ class RunningCluster(Orders):
         """
         shape = as_sent(shape)
         if self.internals.keeps_run_id:
-            shape = in_run(shape, self._driver.desired.shape.run_id)
+            shape = in_run(shape, self._view.desired.shape.run_id)
         if _needs_optional_features(shape):
             with self._snapshots.lock:
                 for hook in self.internals.hooks.before_update:
@@ -169,11 +173,11 @@ class RunningCluster(Orders):
         checked = shape.canonical()
         refuse_unable_providers(checked, self._providers)
         with self._snapshots.lock:
-            kept = code_that_stays(self._driver.desired.shape, checked)
+            kept = code_that_stays(self._view.desired.shape, checked)
             self._calls.ask(
                 UpdateDesired(replace(shape, code=self._snapshots.completed(checked, kept).code))
             )
-            self._snapshots.prune(self._driver.desired.shape, self._assembly.state())
+            self._snapshots.prune(self._view.desired.shape, self._view.state())
 
     def update_retry(self, policy: RetryPolicy) -> None:
         """Replace the cluster's policy for timeouts and retries.
@@ -207,7 +211,7 @@ class RunningCluster(Orders):
         def nodes() -> Sequence[NodeStatus]:
             return seen or self._short_status(details=True)[0].nodes
 
-        desired, state = self._driver.desired, self._assembly.state
+        desired, state = self._view.desired, self._view.state
         same_code = self._snapshots.same_code
         edited = edits(desired.shape, state, nodes, self._images, same_code)
         shape = planned or desired.shape
@@ -218,7 +222,7 @@ class RunningCluster(Orders):
 
         A job that has succeeded keeps its result.
         """
-        groups, lives = self.edited_code(), self._driver.desired.lives
+        groups, lives = self.edited_code(), self._view.desired.lives
         if names := tuple(group for group in groups if group in lives):
             self._order_with_code(OrderNodes("update", names))
         if others := [node for group in groups.keys() - lives.keys() for node in groups[group]]:
@@ -236,7 +240,7 @@ class RunningCluster(Orders):
         self._calls.ask(StatusQuery())
         if self.is_draining:
             self._drain.limit_rescues(timedelta(0))
-        for message in abandonments(self._assembly.state()):
+        for message in abandonments(self._view.state()):
             self._actor.tell(message)
 
     def _ask(self, message: object) -> object:
@@ -248,14 +252,14 @@ class RunningCluster(Orders):
 
     def _order_with_code(self, order: OrderNodes) -> None:
         with self._snapshots.lock:
-            shape = self._driver.desired.shape
+            shape = self._view.desired.shape
             groups = {*order.names, *map(group_of, order.names)}
-            if self._driver.desired.followers or self._driver.desired.references:
+            if self._view.desired.followers or self._view.desired.references:
                 groups = with_later_steps(groups, shape, self.status(details=False).nodes)
             code = self._snapshots.take(shape, groups)
             with self._images.renewed(groups, lambda: self.status().nodes) as unfit:
                 self._calls.ask(replace(order, code=code, unfit=order.unfit + unfit))
-            self._snapshots.prune(self._driver.desired.shape, self._assembly.state())
+            self._snapshots.prune(self._view.desired.shape, self._view.state())
 
     def _update_with_code(
         self, shape: ClusterShape, *, edited: Collection[str] = (), restart: bool = True
@@ -268,7 +272,7 @@ class RunningCluster(Orders):
         sweeps = (group.group_id for group in checked.groups if group.matrix)
         renewed = self._images.renewed({*names, *sweeps}, lambda: self.status().nodes)
         with self._snapshots.lock, renewed as unfit:
-            saved = code_that_stays(self._driver.desired.shape, checked)
+            saved = code_that_stays(self._view.desired.shape, checked)
             code = self._snapshots.completed(checked, self._snapshots.unedited(checked, saved)).code
             is_new = shape.generation != self.internals.generation
             shape = replace(shape, code=code) if is_new else shape
@@ -278,7 +282,7 @@ class RunningCluster(Orders):
                 self._calls.ask(OrderNodes("update", names, code, unfit, shape if is_new else None))
             elif is_new:
                 self._calls.ask(UpdateDesired(shape))
-            self._snapshots.prune(self._driver.desired.shape, self._assembly.state())
+            self._snapshots.prune(self._view.desired.shape, self._view.state())
 
     def _run_again(
         self,
@@ -297,7 +301,7 @@ class RunningCluster(Orders):
             if shape.generation != self.internals.generation:  # A new group needs its code at once.
                 shape = replace(shape, code=latest.code)
             self._calls.ask(replace(order, shape=shape, stale=(*stale(latest),), afresh=afresh))
-            self._snapshots.prune(self._driver.desired.shape, self._assembly.state())
+            self._snapshots.prune(self._view.desired.shape, self._view.state())
 
     def wait_finished(self, timeout: float | timedelta | None = None) -> ClusterStatus:
         """Wait until every job has ended, its outputs are fetched and its machine is gone.
@@ -337,7 +341,7 @@ class RunningCluster(Orders):
             DriverDied: the cluster has crashed.
             ValueError: `timeout` is invalid.
         """
-        deadline, generation = deadline_after(timeout), self._driver.desired.shape.generation
+        deadline, generation = deadline_after(timeout), self._view.desired.shape.generation
         while True:
             with self.internals.budget_first():
                 in_time = self._calls.wait_converged(generation, deadline - monotonic())
@@ -397,7 +401,7 @@ class RunningCluster(Orders):
         This includes machines that a provider lists but that belong to no node.  The method works
         even after the cluster has crashed with DriverDied.
         """
-        node_leases = possibly_left(self._assembly.state(), self._assembly.host.sent())
+        node_leases = possibly_left(self._view.state(), self._assembly.host.sent())
         return (*node_leases, *self._left, *map(left_unknown, self._assembly.unknown_leases()))
 
     def unchecked(self) -> tuple[Unchecked, ...]:
@@ -457,7 +461,7 @@ class RunningCluster(Orders):
                 self._assembly.end(close_providers=close_providers)
             finally:
                 self._calls.answer_all(ClusterClosed)
-                if self._driver.draining or not self._snapshots.are_stored:
+                if self._view.draining or not self._snapshots.are_stored:
                     self._snapshots.remove()
                 for hook in reversed(self.internals.hooks.after_close):
                     hook()

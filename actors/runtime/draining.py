@@ -55,7 +55,7 @@ class Draining:
         machines that may still exist.  `before` is called as the shutdown begins, while all nodes
         are still there.
         """
-        self._assembly, self._driver, self._calls = assembly, assembly.driver, calls
+        self._assembly, self._view, self._calls = assembly, assembly.view, calls
         self._providers, self._possibly_left, self._before = providers, possibly_left, before
         # By identity: two minutes that a caller gives are a fixed limit, while the default grows.
         # The default of `start` cannot be None, because its value is part of the released API.
@@ -75,15 +75,15 @@ class Draining:
         """
         if self._fixed is not None:
             return self._fixed
-        return default_limit(self._specs(), self._driver.desired.shape.limits)
+        return default_limit(self._specs(), self._view.desired.shape.limits)
 
     def _specs(self) -> list[LogicalNodeSpec]:
-        return specs_to_stop(self._assembly.state(), self._driver.desired)
+        return specs_to_stop(self._view.state(), self._view.desired)
 
     def _warn_if_short(self, limit: timedelta) -> None:
         if self._has_warned:
             return  # A program may drain in short steps.
-        if why := why_too_short(limit, self._specs(), self._driver.desired.shape.limits):
+        if why := why_too_short(limit, self._specs(), self._view.desired.shape.limits):
             self._has_warned = True
             logger.warning("{}", why)
 
@@ -95,13 +95,13 @@ class Draining:
         """
         limit = self.timeout() if timeout is None else duration("timeout", timeout, least=None)
         self._warn_if_short(limit)
-        if not self._driver.draining:
+        if not self._view.draining:
             self._before()
-        specs, limits = self._specs(), self._driver.desired.shape.limits
+        specs, limits = self._specs(), self._view.desired.shape.limits
         generation = self._calls.ask(Drain(time_to_wait(limit, specs, limits)))
         assert isinstance(generation, int), f"the driver answered {generation!r}"
         is_fixed = timeout is not None or self._fixed is not None
-        deadline = DrainDeadline(limit, None if is_fixed else self._assembly.state)
+        deadline = DrainDeadline(limit, None if is_fixed else self._view.state)
         fit_stops_to_drain(self._providers, limit, specs, limits)
         if is_fixed:  # Leave time to destroy the machines after rescuing their files.
             self.limit_rescues(limit - min(limit, TIME_MARGIN) / 2)

@@ -57,12 +57,12 @@ class ClusterInternals:
         update_with_code: Callable[..., None],
     ) -> None:
         self.assembly = assembly
-        """The cluster's driver, executors and monitors, exposed only for the metrics collector."""
-        self._driver = assembly.driver
+        """The cluster's executors and monitors, exposed only for the metrics collector."""
+        self.view = assembly.view
         self.providers = tuple(providers)
         self.subscriptions, self.hosts = assembly.subscriptions, assembly.hosts
         self.usage, self.notices = assembly.usage, assembly.notices
-        self.state, self.kept_outputs = assembly.state, assembly.kept_outputs
+        self.state, self.kept_outputs = assembly.view.state, assembly.kept_outputs
         self.recorder = assembly.recorder
         self.copies = assembly.copies
         self.calls = calls
@@ -114,19 +114,19 @@ class ClusterInternals:
     @property
     def generation(self) -> int:
         """Return the version number of the current desired shape, without copying the shape."""
-        return self._driver.desired.shape.generation
+        return self.view.desired.shape.generation
 
     @property
     def shape(self) -> ClusterShape:
         """Return the desired shape without copying it.  The caller must not change the shape."""
-        return self._driver.desired.shape
+        return self.view.desired.shape
 
     @property
     def before_drain(self) -> BeforeDrain | None:
         """Return the cluster's state just before it began to shut down, or None if it has not begun
         to.
         """
-        return self._driver.before_drain
+        return self.view.before_drain
 
     @property
     def is_spent(self) -> bool:
@@ -140,19 +140,19 @@ class ClusterInternals:
 
     def node(self, name: str) -> ManagedNode | None:
         """Return the node's last observed state, or None if there is no such node."""
-        return self._driver.state.nodes.get(LogicalNodeId(name))
+        return self.view.node(LogicalNodeId(name))
 
     def providers_that_avoid(self, host: str) -> list[str]:
         """Return the names of the providers that are keeping a group off `host`, because the
         group's jobs failed there.
         """
-        groups = self._driver.desired.shape.on_each_provider()
-        avoiding = self._driver.hosts.groups_that_avoid(host)
+        groups = self.view.desired.shape.on_each_provider()
+        avoiding = self.view.groups_that_avoid(host)
         return sorted({group.provider for group in groups if group.group_id in avoiding})
 
     def is_set_aside(self, provider: str) -> bool:
         """Return whether a job avoids this entry of its list, because tasks have failed there."""
-        backlogs = self._driver.state.backlogs.values()
+        backlogs = self.view.backlogs.values()
         return any(provider in b.failing | b.doubted | b.suspect for b in backlogs)
 
     def moment(self, status: Callable[[], ClusterStatus]) -> BeforeDrain:
@@ -164,8 +164,8 @@ class ClusterInternals:
         """
         if self.before_drain is not None:
             return self.before_drain
-        desired, seen = self._driver.desired, status()
-        now = BeforeDrain(desired, self.state().nodes, seen.at, seen)
+        desired, seen = self.view.desired, status()
+        now = BeforeDrain(desired, self.view.nodes(), seen.at, seen)
         return self.before_drain or now
 
     def keep_last_jobs(self, status: Callable[[], ClusterStatus]) -> BeforeDrain:
@@ -190,12 +190,12 @@ class ClusterInternals:
         try:
             yield
         except ClusterClosed:
-            refuse_if_spent(self._driver.status(self._driver.now))
+            refuse_if_spent(self.view.final_status())
             raise
 
     def succeeded(self) -> set[LogicalNodeId]:
         """Return the jobs that have succeeded, including those still being cleaned up."""
-        results = results_of(self.state().nodes.values(), self._driver.desired, self._driver.now)
+        results = results_of(self.view.nodes().values(), self.view.desired, self.view.now)
         return {name for name, result in results.items() if result.outcome is JobResult.SUCCEEDED}
 
     def last_nodes(self) -> dict[LogicalNodeId, ManagedNode]:
@@ -203,8 +203,8 @@ class ClusterInternals:
         already removed.
         """
         # The present nodes are read first, because a node may yet be removed.
-        return self.state().nodes | self._driver.last_seen
+        return self.view.nodes() | self.view.last_seen()
 
     def spend(self) -> Spend | None:
         """Return the run's estimated spend.  This works even after the driver has stopped."""
-        return spend_of(self.state(), self._driver.desired.shape, self._driver.now)
+        return spend_of(self.state(), self.view.desired.shape, self.view.now)

@@ -66,7 +66,7 @@ class LogWriter:
             self._journal.flush()
 
     def _is_job(self, node: str) -> bool:
-        groups = (self._internals.before_drain or self._internals.assembly.driver).desired.lives
+        groups = (self._internals.before_drain or self._internals.view).desired.lives
         group = groups.get(group_of(node))
         return group is not None and group.boot.is_job
 

@@ -8,9 +8,9 @@ from typing import cast
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.interfaces import AddRows, StatusQuery
 from cluster_reconciler.actors.driver.moment import Moment
+from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.runtime.errors import BudgetSpent, JobsFailed
 from cluster_reconciler.actors.runtime.shape_edits import scaled
@@ -37,8 +37,12 @@ NO_JOB = 'there is no job to wait for; a job has restart = "on-failure"'
 class Orders(ABC):
     """The methods that `Cluster` and `SteppingCluster` share.  Subclasses reach the driver."""
 
-    _driver: Driver
     _scaling: threading.Lock
+
+    @property
+    @abstractmethod
+    def _view(self) -> DriverView:
+        """Return the read-only view of the driver."""
 
     @abstractmethod
     def _ask(self, message: object) -> object:
@@ -64,12 +68,12 @@ class Orders(ABC):
     @property
     def shape(self) -> ClusterShape:
         """Return a copy of the cluster's current desired shape: its groups of nodes."""
-        return self._driver.desired.shape.canonical()
+        return self._view.desired.shape.canonical()
 
     @property
     def is_draining(self) -> bool:
         """Return whether the cluster has begun to shut down and remove all its nodes."""
-        return self._driver.draining
+        return self._view.draining
 
     def scale(self, counts: Mapping[str, int] | None = None, /, **more: int) -> None:
         """Set the number of nodes of these groups, as in `scale(worker=3)` or `scale({"worker":
@@ -197,9 +201,9 @@ class Orders(ABC):
             self._order_with_code(OrderNodes("rerun", _names(failed if nodes is None else nodes)))
 
     def _has_jobs(self) -> bool:
-        if self._driver.desired.open:
+        if self._view.desired.open:
             return True
-        groups = self._driver.desired.lives.values()
+        groups = self._view.desired.lives.values()
         return any(group.count and group.boot.is_job for group in groups)
 
 

@@ -18,12 +18,13 @@ from urllib.parse import unquote
 
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.records.commits import commit_of
 from cluster_reconciler.actors.records.details import with_folder
 from cluster_reconciler.actors.runtime.expected_outputs import demand_of
 from cluster_reconciler.actors.runtime.saves import Kill, judged, kill_of
 from cluster_reconciler.actors.store.file import RunStore, StoreRefused
-from cluster_reconciler.decider import ClusterState, JobResult, Life, ManagedNode
+from cluster_reconciler.decider import JobResult, Life, ManagedNode
 from cluster_reconciler.decider.lives.presumed import presumed_jobs
 from cluster_reconciler.decider.state import copies_folder, life_of, lifecycle_of
 from cluster_reconciler.executors import code, matrix_files, origins
@@ -67,10 +68,8 @@ class Provenance:
     calls.
     """
 
-    def __init__(
-        self, state: Callable[[], ClusterState], store: RunStore | None, now: datetime
-    ) -> None:
-        self._state, self._since = state, now
+    def __init__(self, view: DriverView, store: RunStore | None, now: datetime) -> None:
+        self._view, self._since = view, now
         self._run, self._file = (store.run, store.file) if store else ("", "")
         self._store = store and RunStore(store.path)
         self._secrets: dict[LogicalNodeId, Callable[[], frozenset[str]]] = {}
@@ -91,7 +90,7 @@ class Provenance:
         If the operation starts the node's command, first locate the node's inputs and checkpoints.
         If it downloads files, label their folder with the run and node that produced them.
         """
-        node = self._state().nodes.get(provisioner.identity.node)
+        node = self._view.node(provisioner.identity.node)
         if node is None or (life := node.life) is None:
             return provisioner.carry_out(command)
         if type(command) is StartBootstrap:
@@ -148,7 +147,7 @@ class Provenance:
     @cached_property
     def _presumed(self) -> set[LogicalNodeId]:
         """Return the jobs whose files later steps presume.  Only a start adds any."""
-        return presumed_jobs(self._state().nodes.copy())
+        return presumed_jobs(self._view.nodes())
 
     def close(self) -> None:
         """Delete the temporary symlinks through which nodes get input folders that were moved.
@@ -286,7 +285,7 @@ class Provenance:
         inputs, ids = [], {}
         for folder in asked.inputs:
             maker = LogicalNodeId(unquote(os.path.basename(folder)))
-            producer = self._state().nodes.get(maker)
+            producer = self._view.node(maker)
             fetch = life_of(producer).origin if producer else ""
             current_path = self._locate(folder, maker, fetch, node)
             is_gone = lacks and producer and current_path and lacks(producer, current_path)
@@ -342,7 +341,7 @@ class Provenance:
         since another run may have moved it.  Skip any that is gone, or that does not come from the
         group of `node`.
         """
-        for name, member in [*self._state().nodes.items()]:
+        for name, member in self._view.nodes().items():
             if (life := member.life) and member.record.group_id == node.record.group_id:
                 for folder in {life.resumes, life.goes_on_from}.intersection(folders):
                     known = "" if folder == life.saved_to else life.origin  # Copies have other ids.

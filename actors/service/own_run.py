@@ -97,5 +97,4 @@ def _status_of(cluster: RunningCluster) -> ClusterStatus:
     try:
         return cluster.status(details=False)
     except (ClusterClosed, DriverDied):  # The driver's state no longer changes.
-        driver = cluster.internals.assembly.driver
-        return driver.status(driver.now)
+        return cluster.internals.view.final_status()

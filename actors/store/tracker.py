@@ -6,7 +6,7 @@ from datetime import datetime, timedelta
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.driver.driver import Driver
+from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.store.file import RESERVED_IDS, Stored, StoredAttempt, shared_part
 from cluster_reconciler.actors.store.first_state import FirstState
 from cluster_reconciler.decider import Life, ManagedNode
@@ -32,19 +32,19 @@ class StoredStateTracker:
 
     def __init__(
         self,
-        driver: Driver,
+        view: DriverView,
         first: FirstState,
         to_wall_time: Callable[[datetime], datetime] = lambda moment: moment,
         *,
         keeps_pauses: bool = False,
     ) -> None:
-        """Collect the first content of the state file from the cluster state that `driver` holds.
+        """Collect the first content of the state file from the cluster's present state.
 
         `to_wall_time` converts the cluster's monotonic times to wall-clock times.
         """
-        self._driver, self._to_wall_time = driver, to_wall_time
+        self._view, self._to_wall_time = view, to_wall_time
         self._keeps_pauses = keeps_pauses
-        self._account, self._billed_at = driver.state.account, driver.state.account.at
+        self._account, self._billed_at = view.account, view.account.at
         self._found = first.leases
         """The machines taken over from an earlier reconciler, by attempt.  They are kept here so
         that they stay in the state file until the driver has confirmed them with the provider.
@@ -65,11 +65,10 @@ class StoredStateTracker:
         """
         self._peers: dict[NodeGroupId, tuple[str, ...]] = {}
         self._lost_outputs: dict[LogicalNodeId, str] = {}
-        self._restarts = dict(driver.restarts)
-        self._gangs_version = driver.gangs.version
-        self._gatherings = dict(driver.state.gatherings or {})
+        self._restarts = view.restarts()
+        self._gatherings = view.gatherings()
         self._waits_since: dict[NodeGroupId, datetime] = {}
-        self._run = driver.desired.shape, driver.draining
+        self._run = view.desired.shape, view.draining
         self._without_provider = tuple(
             StoredAttempt(
                 earlier.identity.node,
@@ -94,7 +93,7 @@ class StoredStateTracker:
         """For each node, the value of the change counter `version` when the node last changed.  It
         shows whether that change has been written to disk.
         """
-        self.look(driver.state.nodes)
+        self.look(view.nodes())
 
     @property
     def active(self) -> int:
@@ -107,28 +106,27 @@ class StoredStateTracker:
 
         Call this in the driver's thread.
         """
-        driver = self._driver
-        if self._run[0] is not driver.desired.shape or self._run[1] != driver.draining:
-            self._run = driver.desired.shape, driver.draining
+        view = self._view
+        if self._run[0] is not view.desired.shape or self._run[1] != view.draining:
+            self._run = view.desired.shape, view.draining
             self.version += 1
-            if driver.desired.shape.groups:
+            if view.desired.shape.groups:
                 self._lost_outputs.clear()
-        account, billed_at = driver.state.account, self._billed_at
+        account, billed_at = view.account, self._billed_at
         # The next process must know how long this one has lived: the machines' timers began then.
-        is_due = account.prices and billed_at is not None and driver.now - billed_at >= BILLED_EVERY
+        is_due = account.prices and billed_at is not None and view.now - billed_at >= BILLED_EVERY
         if account is not self._account or is_due:
-            self._account, self._billed_at = account, max(driver.now, account.at or driver.now)
+            self._account, self._billed_at = account, max(view.now, account.at or view.now)
             self.version += 1
-        since = {name: b.since for name, b in driver.state.backlogs.items() if b.since}
+        since = {name: b.since for name, b in view.backlogs.items() if b.since}
         if since != self._waits_since:
             self._waits_since = since
             self.version += 1
-        if self._gangs_version != driver.gangs.version:
-            self._gangs_version = driver.gangs.version
-            self._gatherings = dict(driver.state.gatherings or {})
+        earlier, self._gatherings = self._gatherings, view.gatherings()
+        if self._gatherings != earlier:
             self.version += 1
         for slot in touched:
-            node, restarts = driver.state.nodes.get(slot), driver.restarts.get(slot, 0)
+            node, restarts = view.node(slot), view.restarts_of(slot)
             seen, seen_restarts = self._seen.get(slot, (None, 0))
             if node is None:
                 self._seen.pop(slot, None)
@@ -198,7 +196,7 @@ class StoredStateTracker:
             if (kept := {key: spec for key, spec in specs.items() if key in used})
         }
         specs = {key: spec for of_group in self._specs.values() for key, spec in of_group.items()}
-        following = self._driver.state.next_attempt_id + (0 if is_last else RESERVED_IDS)
+        following = self._view.next_attempt_id + (0 if is_last else RESERVED_IDS)
         shape, draining = self._run
         restarts = {} if draining else dict(self._restarts)
         self._peers = {group: hosts for group, hosts in self._peers.items() if group in self._specs}
@@ -237,7 +235,7 @@ class StoredStateTracker:
         This protects a job that has succeeded, because its machine then holds the only proof of
         that.  Return None, meaning no delay, for any other node and during a shutdown.
         """
-        entry, node = self._attempts.get(slot), self._driver.state.nodes.get(slot)
+        entry, node = self._attempts.get(slot), self._view.node(slot)
         if self._run[1] or node is None or entry is None or entry.life is None:
             return None
         return lifecycle_of(node).fetch_timeout if entry.life.has_succeeded else None
@@ -269,7 +267,7 @@ class StoredStateTracker:
             node.trial_time,
             life and self._stored_life(node, life, seen, before),
             node.bill,
-            cost=self._driver.costs.get(slot),
+            cost=self._view.cost_of(slot),
             values=record.desired.values,
             unusable=node.failed_rentals % RENTALS_MAX,  # A takeover ends the pause after those.
         )

@@ -25,6 +25,7 @@ from cluster_reconciler.actors.driver.guard import InvariantBroken
 from cluster_reconciler.actors.driver.interfaces import Asked, Executor, StatusQuery, UpdateRetry
 from cluster_reconciler.actors.driver.job_ends import JobEnds
 from cluster_reconciler.actors.driver.outputs import Output
+from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.reports.status import ClusterStatus
 from cluster_reconciler.actors.runtime.arguments import is_judged_by_host, refuse_wrong_kind
@@ -419,6 +420,10 @@ class SteppingCluster(Orders):
         self.observe(node_id, node.attempt, CommandEnded(node.record.bootstrap.session_id, end))
 
     # -- orders, beside those of the base class ---------------------------------------------------
+
+    @property
+    def _view(self) -> DriverView:
+        return DriverView(self._driver)
 
     def _ask(self, message: object) -> object:
         """Queue a request, and handle the messages up to it, as a real cluster would."""

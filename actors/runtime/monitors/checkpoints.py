@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 
-from cluster_reconciler.actors.driver.driver import Driver
+from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.runtime.provenance import Provenance
 from cluster_reconciler.actors.system.text import one_line
 from cluster_reconciler.decider import ManagedNode
@@ -41,13 +41,13 @@ class RunCheckpoints:
     def __init__(
         self,
         providers: Sequence[Provider],
-        driver: Driver,
+        view: DriverView,
         provenance: Provenance,
         observed: Callable[[AttemptIdentity, NodeObservation], None],
         warn: Callable[[str, str | None], None],
     ) -> None:
         self._providers: Mapping[str, CopiesCheckpoints] = by_kind(providers, lambda c: c.copies)
-        self._driver, self._provenance = driver, provenance
+        self._view, self._provenance = view, provenance
         self._observed, self._warn = observed, warn
         self._running: dict[LogicalNodeId, tuple[_Start, threading.Event]] = {}
         self._is_closed = False
@@ -62,7 +62,7 @@ class RunCheckpoints:
         that a checkpoint fetch is cancelled before the node's final outputs are fetched.
         """
         for name in touched if self._providers else ():
-            node = self._driver.state.nodes.get(name)
+            node = self._view.node(name)
             start = self._start_of(node) if node else None
             if name in self._running and self._running[name][0] != start:
                 self._running.pop(name)[1].set()
@@ -103,7 +103,7 @@ class RunCheckpoints:
             if not self.are_wanted():
                 pause = QUIET_S
                 continue
-            node = self._driver.state.nodes.get(identity.node, node)
+            node = self._view.node(identity.node) or node
             lifecycle, now = lifecycle_of(node), time.monotonic()
             every = (lifecycle.checkpoint_every or CHECKPOINT_EVERY).total_seconds()
             patience = min(WARN_PERIODS * every, PATIENCE_S_MAX)

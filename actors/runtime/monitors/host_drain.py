@@ -13,9 +13,9 @@ from functools import cache
 from itertools import product
 from time import monotonic
 
-from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.interfaces import Asked
 from cluster_reconciler.actors.driver.orders import moving
+from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.decider import ClusterState, ManagedNode
 from cluster_reconciler.decider.state import is_evicted, is_live, life_of, lifecycle_of
 from cluster_reconciler.executors.capabilities import by_kind
@@ -56,14 +56,13 @@ class HostDrain:
     def __init__(
         self,
         providers: Sequence[Provider],
-        driver: Driver,
-        state: Callable[[], ClusterState],
+        view: DriverView,
         tell: Callable[[object], None],
         warn: Callable[[str, str | None], None],
     ) -> None:
         self._fleets = by_kind(providers, lambda can: can.hosts)
         self._outages = [*by_kind(providers, lambda can: can.outages).values()]
-        self._driver, self._state, self._tell, self._warn = driver, state, tell, warn
+        self._view, self._tell, self._warn = view, tell, warn
         self._hint: Hint | None = None
         self._is_hurried: Callable[[], bool] = bool
         self._silent: set[AttemptIdentity] = set()
@@ -106,7 +105,7 @@ class HostDrain:
                 self._warn(f"silence of {topic}", warnings.get(topic))
             self.warnings = warnings
             before = self.staying
-            self.staying = {} if self._driver.draining else self._move_nodes()
+            self.staying = {} if self._view.draining else self._move_nodes()
             for host in sorted(before | self.staying):
                 self._warn(f"drain of {host}", self._why_staying(host))
 
@@ -146,9 +145,9 @@ class HostDrain:
         question.result(ANSWER_S)
 
     def _evict(self, hosts: Collection[HostKey], goes: Callable[[ManagedNode], bool]) -> None:
-        nodes = self._nodes_on(hosts, self._state()) if hosts else {}
+        nodes = self._nodes_on(hosts, self._view.state()) if hosts else {}
         names = tuple(sorted(name for name, node in nodes.items() if goes(node)))
-        if names and not self._driver.draining:
+        if names and not self._view.draining:
             self._ask(OrderNodes("evict", names))
 
     def _nodes_on(
@@ -157,7 +156,7 @@ class HostDrain:
         """Return the nodes that still have work to do on these hosts.  Nodes that are already being
         removed or moved elsewhere are left out.
         """
-        desired = self._driver.desired
+        desired = self._view.desired
         return {
             name: node
             for name, node in state.nodes.items()
@@ -174,7 +173,7 @@ class HostDrain:
         Nodes leave a host that was deleted from the configuration without that check.  If the host
         was only renamed, they would otherwise wait for capacity that they occupy themselves.
         """
-        fleets, run_id = self._fleets.items(), self._driver.desired.shape.run_id
+        fleets, run_id = self._fleets.items(), self._view.desired.shape.run_id
         removed = {(kind, host) for kind, fleet in fleets for host in fleet.removed_hosts()}
         drained = {
             (kind, host)
@@ -182,13 +181,13 @@ class HostDrain:
             for host, mark in fleet.marks(run_id).items()
             if mark == "drained"
         }
-        if not (removed or drained or self._driver.desired.shape.restart_lives):
+        if not (removed or drained or self._view.desired.shape.restart_lives):
             return {}
         self._evict(removed, _is_job)
         # An evicted pool machine finishes its current task, but takes no further ones.
         self._evict(drained, lambda node: is_pool(node.record.desired))
-        state = self._state()
-        asked = moving(state, self._driver.desired.shape)
+        state = self._view.state()
+        asked = moving(state, self._view.desired.shape)
         there = self._nodes_on(removed | drained, state).items()
         hosts = {name: _host_of(node) for name, node in there if not _is_job(node)}
         in_order = sorted(hosts, key=lambda name: (hosts[name] not in removed, name not in asked))
@@ -199,7 +198,7 @@ class HostDrain:
             staying[hosts[name][1]] += (name,)
         # Keep moves that were requested for another reason, such as a container's new image.
         names |= {n for n in asked if state.nodes[n].record.desired.provider not in self._fleets}
-        now = self._state().nodes  # Asking the hosts takes time.
+        now = self._view.nodes()  # Asking the hosts takes time.
         names = {n for n in names if n in now and now[n].attempt == state.nodes[n].attempt}
         if names != asked:
             self._ask(OrderNodes("move", tuple(sorted(names))))
@@ -211,7 +210,7 @@ class HostDrain:
         `services` are running nodes that need to move to another host.  They compete with the nodes
         that have no host yet, which get priority and may be in the result too.
         """
-        desired = self._driver.desired
+        desired = self._view.desired
         seeking = (name for name, node in state.nodes.items() if _seeks_slot(node))
         specs = {
             AttemptIdentity(spec.run_id, name, state.nodes[name].attempt): spec
@@ -244,7 +243,7 @@ class HostDrain:
         Return a warning for each unreachable host whose nodes are still being waited for.
         """
         limits = {
-            group.group_id: group.replace_after for group in self._driver.desired.shape.with_pools()
+            group.group_id: group.replace_after for group in self._view.desired.shape.with_pools()
         }
         waiting: dict[str, list[LogicalNodeId]] = defaultdict(list)
         silent: set[AttemptIdentity] = set()
@@ -252,7 +251,7 @@ class HostDrain:
         for provider in self._outages:
             nodes = provider.silent_nodes()
             silent |= nodes.keys()
-            is_hurried = bool(nodes) and self._driver.draining and self._is_hurried()
+            is_hurried = bool(nodes) and self._view.draining and self._is_hurried()
             for identity, silence in nodes.items():
                 limit = limits.get(group_of(identity.node))
                 if is_hurried or (limit is not None and silence.seconds >= limit.total_seconds()):
@@ -273,7 +272,7 @@ class HostDrain:
         """
         pending = set()
         for identity in released:
-            node = self._driver.state.nodes.get(identity.node)
+            node = self._view.node(identity.node)
             if node is None or node.attempt != identity.attempt:
                 continue
             if node.pending is not None:
@@ -287,7 +286,7 @@ class HostDrain:
     ) -> dict[str, str]:
         if self._hint is None:
             return {}
-        does = "ends the run without it" if self._driver.draining else "starts its nodes elsewhere"
+        does = "ends the run without it" if self._view.draining else "starts its nodes elsewhere"
         others = "; a job is otherwise waited for until its `replace_after` or `time_limit`, if any"
         return {
             host: f"{host} does not answer, and may still run {some(sorted(nodes))}; "

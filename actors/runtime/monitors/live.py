@@ -18,7 +18,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.driver.driver import Driver
+from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.records import live
 from cluster_reconciler.actors.records.live_copy import Interrupted, LiveCopy, files_below
 from cluster_reconciler.actors.records.summary import read_summary
@@ -84,12 +84,12 @@ class RunLiveFiles:
     def __init__(
         self,
         providers: Sequence[Provider],
-        driver: Driver,
+        view: DriverView,
         to_wall_time: Callable[[datetime], datetime],
         now: Callable[[], float] = time.monotonic,
     ) -> None:
         self._providers = by_kind(providers, lambda can: can.live_sources)
-        self._driver, self._to_wall_time, self._now = driver, to_wall_time, now
+        self._view, self._to_wall_time, self._now = view, to_wall_time, now
         self._jobs: dict[LogicalNodeId, _Job] = {}
         self._to_tidy: dict[int, ManagedNode] = {}
         """The nodes whose command has begun or whose outputs have arrived, by attempt."""
@@ -104,7 +104,7 @@ class RunLiveFiles:
         Call it in the driver's thread, so that a copy ends before another task gets the machine.
         """
         for name in touched if self._providers else ():
-            node = self._driver.state.nodes.get(name)
+            node = self._view.node(name)
             lifecycle = node.record.desired.boot.lifecycle if node else None
             has_summary = lifecycle and lifecycle.summary
             key = _key_of(node) if node and has_summary else None
@@ -224,7 +224,7 @@ class RunLiveFiles:
             if self._is_own(label, node):
                 return folder
         home = lifecycle_of(node).outputs_to
-        options = (group.shape.options for group in self._driver.desired.shape.groups)
+        options = (group.shape.options for group in self._view.desired.shape.groups)
         workdirs = (os.path.expanduser(keys["workdir"]) for keys in options if keys.get("workdir"))
         real_home = Path(os.path.realpath(home))
         would_disturb = any(map(real_home.is_relative_to, map(os.path.realpath, workdirs)))

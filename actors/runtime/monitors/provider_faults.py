@@ -5,7 +5,7 @@ attempt; the others stay.
 """
 
 import threading
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable
 
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.system.clock import Clock
@@ -23,7 +23,7 @@ _NAME_LENGTH_MAX = 200
 _REPORTED_MAX = 32
 """The maximum number of warnings about providers that label machines with a wrong provider name."""
 
-_Nodes = Mapping[LogicalNodeId, ManagedNode]
+_NodeOf = Callable[[LogicalNodeId], ManagedNode | None]
 
 
 class ProviderFaults:
@@ -38,26 +38,26 @@ class ProviderFaults:
         self._misnamed: dict[tuple[ProviderKind, str], str] = {}
         self._dropped: dict[LogicalNodeId, tuple[NodeAttemptId, str]] = {}
 
-    def warnings(self, nodes: _Nodes) -> tuple[str, ...]:
-        """Return the warnings about provider bugs that still apply to the cluster's `nodes`."""
+    def warnings(self, node_of: _NodeOf) -> tuple[str, ...]:
+        """Return the warnings about provider bugs that still apply to the cluster's nodes."""
         with self._lock:
             dropped = [
                 text
                 for node_id, (attempt, text) in self._dropped.items()
-                if (node := nodes.get(node_id)) is not None
+                if (node := node_of(node_id)) is not None
                 and node.attempt == attempt
                 and node.record.stage is not NodeStage.DESTROYED
             ]
             return (*self._misnamed.values(), *dropped)
 
-    def look(self, nodes: _Nodes, changed: Iterable[LogicalNodeId]) -> None:
+    def look(self, node_of: _NodeOf, changed: Iterable[LogicalNodeId]) -> None:
         """Warn if a provider has put the wrong provider name on a machine that it created, which is
         a bug in that provider.
 
         Only the nodes in `changed` are checked.  This runs in the driver's thread.
         """
         for node_id in changed:
-            node = nodes.get(node_id)
+            node = node_of(node_id)
             if node is None:
                 with self._lock:
                     self._dropped.pop(node_id, None)

@@ -227,13 +227,12 @@ class RunUsage:
         """Set up measuring of resource usage, such as CPU and memory, for each provider that
         supports it.
 
-        `nodes()` returns the cluster's current nodes.  Another thread may modify that dict, so it
-        must be copied before iterating.
+        `nodes()` returns a copy of the cluster's current nodes.
         """
         self._nodes, self._now = nodes, now
         self._heard_at: dict[LogicalNodeId, float] = {}
         self.samplers = {
-            kind: Sampler(kind, usage, lambda: dict(nodes()), now)
+            kind: Sampler(kind, usage, nodes, now)
             for kind, provider in providers.items()
             if (usage := Capabilities.of(provider).usage) is not None
         }
@@ -261,6 +260,8 @@ class RunUsage:
 
     def added_to(self, status: ClusterStatus) -> ClusterStatus:
         """Return the status with the latest usage figures, without waiting for new ones."""
+        if not self.samplers:
+            return status
         nodes = self._nodes()
 
         def shown(view: NodeStatus) -> NodeStatus:
@@ -269,8 +270,6 @@ class RunUsage:
                 return view
             return sampler.shown(view, node, self._heard_at.get(view.node, -math.inf))
 
-        if not self.samplers:
-            return status
         views = [*map(shown, status.nodes)]
         at_work = {view.group for view in views if view.ready and not _seems_hung(view)}
 

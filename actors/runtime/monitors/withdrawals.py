@@ -6,30 +6,30 @@ tell without a race whether it has begun.  If it has not, the provider reports t
 
 from collections.abc import Iterable, Sequence
 
-from cluster_reconciler.actors.driver.driver import Driver
+from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.decider import ManagedNode
 from cluster_reconciler.decider.state import life_of, starts_alone
 from cluster_reconciler.executors.capabilities import by_kind
 from cluster_reconciler.executors.provider import Provider
-from cluster_reconciler.messages import AttemptIdentity, NodeGroupId
+from cluster_reconciler.messages import AttemptIdentity, LogicalNodeId, NodeGroupId
 
 
 class Withdrawals:
     """Asks the providers to withdraw starts.  Only the driver's thread may use it."""
 
-    def __init__(self, driver: Driver, providers: Iterable[Provider]) -> None:
-        self._driver = driver
+    def __init__(self, view: DriverView, providers: Iterable[Provider]) -> None:
+        self._view = view
         self._withdraw = by_kind(providers, lambda can: can.withdraw_start)
         self._halted: Sequence[NodeGroupId] = ()
 
-    def look(self, halted: Sequence[NodeGroupId]) -> None:
+    def look(self, touched: Iterable[LogicalNodeId], halted: Sequence[NodeGroupId]) -> None:
         """Withdraw the first starts of the `halted` groups.  Call this after each message."""
-        nodes = self._driver.state.nodes
-        names = self._driver.touched if halted == self._halted else nodes
+        is_unchanged = halted == self._halted
         self._halted = halted
         if not halted:
             return
-        for node in filter(None, map(nodes.get, names)):
+        names = touched if is_unchanged else self._view.nodes()
+        for node in filter(None, map(self._view.node, names)):
             record = node.record
             withdraw = self._withdraw.get(record.desired.provider)
             if withdraw and record.group_id in halted and _may_await_first_start(node):

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.runtime.provenance import Provenance
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.operations.checked_provider import CallFailed
@@ -38,7 +39,7 @@ def test_a_gang_scheduled_jobs_checkpoint_stays_usable_after_an_incomplete_fetch
 
     world.exit("g-0", code=1)
 
-    provenance = Provenance(lambda: world.cluster.state, None, NOW)
+    provenance = Provenance(DriverView(world.cluster._driver), None, NOW)
     assert [*provenance._gang_folders(world.node("g-1"), [copy])] == [copy]
 
 
@@ -46,7 +47,7 @@ def test_a_gang_scheduled_jobs_checkpoint_stays_usable_after_an_incomplete_fetch
 def saved(tmp_path):
     """A node, its provenance, and three copies of which it has reported the last."""
     world = World(job(outputs=("ckpt",), checkpoints=("ckpt",), outputs_to=str(tmp_path)))
-    provenance = Provenance(lambda: world.cluster.state, None, NOW)
+    provenance = Provenance(DriverView(world.cluster._driver), None, NOW)
     provenance._secrets["g-0"] = frozenset
     copies = [tmp_path / f"checkpoints/g-0/20300101-00000{n}-{'a' * 12}" for n in range(3)]
     for copy in copies:
@@ -121,7 +122,7 @@ def test_the_fetch_after_a_success_or_a_failure_takes_a_digest(tmp_path, code):
     provisioner = Mock(secrets=frozenset())
     provisioner.identity.node = "g-0"
     provisioner.carry_out.return_value = Fetching(0, 0)
-    provenance = Provenance(lambda: world.cluster.state, None, NOW)
+    provenance = Provenance(DriverView(world.cluster._driver), None, NOW)
 
     provenance.carry_out(provisioner, FetchOutputs(Mock(), ("out",), str(tmp_path / "g-0")))
 

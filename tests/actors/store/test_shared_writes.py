@@ -8,6 +8,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 
+from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.store import writer
 from cluster_reconciler.actors.store.file import RESTING_MANY, RunStore
 from cluster_reconciler.actors.store.first_state import first_state
@@ -26,7 +27,9 @@ class Sweep:
         self.world = World(job(count=RESTING_MANY + len(RUNNING)))
         self.world.exit(*(f"g-{number}" for number in range(RESTING_MANY)))
         cluster = self.world.cluster
-        self.record = StoredStateTracker(cluster._driver, first_state(None, {}, cluster.desired))
+        self.record = StoredStateTracker(
+            DriverView(cluster._driver), first_state(None, {}, cluster.desired)
+        )
         self.store = RunStore(folder / "store.json")
         self.writer = StoreWriter(self.store, self.record, None, Mock())
         cluster._actor.changed = self.writer.look

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.outputs import Answered, Retire
+from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.store.first_state import first_state
 from cluster_reconciler.actors.store.tracker import StoredStateTracker
 from cluster_reconciler.actors.testing.words import NO_JITTER, T0, group
@@ -500,7 +501,7 @@ def test_a_fetch_that_completes_after_it_was_abandoned_says_that_the_outputs_are
     world.cluster.observe("g-0", 1, OutputsAbandoned())
     world.run(1)
     tracker = StoredStateTracker(
-        world.cluster._driver, first_state(None, {}, world.cluster.desired)
+        DriverView(world.cluster._driver), first_state(None, {}, world.cluster.desired)
     )
     assert "g-0" in tracker.stored().lost_outputs
     world.provider.script.destroy("g-0").play(refuses("busy"), None)

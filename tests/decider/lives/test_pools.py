@@ -5,6 +5,7 @@ from itertools import count
 import pytest
 
 from cluster_reconciler import messages as msg
+from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.store.first_state import first_state
 from cluster_reconciler.actors.store.tracker import StoredStateTracker
@@ -244,7 +245,9 @@ def test_a_tasks_machine_is_not_released_until_its_success_has_been_saved_to_dis
     tmp_path,
 ):
     world = warm(sweep(1))
-    record = StoredStateTracker(world.cluster._driver, first_state(None, {}, world.cluster.desired))
+    record = StoredStateTracker(
+        DriverView(world.cluster._driver), first_state(None, {}, world.cluster.desired)
+    )
     (tmp_path / "disk").write_text("nothing can be written in here")
     writer = StoreWriter(RunStore(tmp_path / "disk/store.json"), record, None, lambda _: None)
     world.cluster._actor.changed, world.executors.before = writer.look, writer.before

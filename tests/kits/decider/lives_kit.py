@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.inherited import inherit
 from cluster_reconciler.actors.driver.job_ends import JobEnds
+from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.reports.events import state_word
 from cluster_reconciler.actors.resume.keeping import EarlierWork, StoreTrust, keep
 from cluster_reconciler.actors.runtime.driver_actor import DriverActor
@@ -98,7 +99,7 @@ class World(SteppingWorld):
     def stored(self):
         """The state file, as it is now."""
         record = StoredStateTracker(
-            self.cluster._driver, first_state(None, {}, self.cluster.desired)
+            DriverView(self.cluster._driver), first_state(None, {}, self.cluster.desired)
         )
         return decoded(encoded(record.stored()), "the file")
 

@@ -5,6 +5,7 @@ from datetime import timedelta
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.inherited import inherit
+from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.store import first_state
 from cluster_reconciler.actors.store.tracker import StoredStateTracker
 from cluster_reconciler.executors.provider import ListedLease
@@ -18,7 +19,9 @@ def restarts(rig, place):
     """Each way in which the next process can begin: its name, and the place."""
     shape = rig.setting.shapes[place.wanted].shape
     rig.stand(place)
-    stored = StoredStateTracker(rig.driver, first_state.first_state(None, {}, shape)).stored()
+    stored = StoredStateTracker(
+        DriverView(rig.driver), first_state.first_state(None, {}, shape)
+    ).stored()
     things, nodes = _left_behind(place), dict(place.nodes)
     listed = tuple(
         ListedLease(

@@ -6,6 +6,7 @@ from cluster_reconciler import messages as msg
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.inherited import inherit
 from cluster_reconciler.actors.driver.job_ends import JobEnds
+from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.runtime.driver_actor import DriverActor
 from cluster_reconciler.actors.store import first_state, writer
 from cluster_reconciler.actors.store.file import decoded, encoded
@@ -32,7 +33,7 @@ class StoredWorld(SimulatedWorld):
     # -- the file ---------------------------------------------------------------------------------
 
     def _follow(self, first):
-        self._record = StoredStateTracker(self.cluster._driver, first)
+        self._record = StoredStateTracker(DriverView(self.cluster._driver), first)
         self.cluster._actor.changed = self._changed
         self.executors.inherited, self.executors.before = first.leases, self._before
         self._write()

@@ -6,6 +6,7 @@ from unittest import mock
 
 import pytest
 
+from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.runtime.monitors import checkpoints
 from cluster_reconciler.executors.node.checkpoints import QUIET_S
 from cluster_reconciler.messages import Saved
@@ -44,7 +45,8 @@ def test_checkpoint_copies_lag_behind_the_job_by_at_most_about_one_interval_plus
     node = world.node("g-0")
     monkeypatch.setattr(checkpoints, "time", SimpleNamespace(monotonic=lambda: night.now))
     monkeypatch.setattr(checkpoints, "origins", mock.Mock())
-    copies = checkpoints.RunCheckpoints((), world.cluster, mock.Mock(), mock.Mock(), mock.Mock())
+    view = DriverView(world.cluster._driver)
+    copies = checkpoints.RunCheckpoints((), view, mock.Mock(), mock.Mock(), mock.Mock())
     copies._providers = {node.record.desired.provider: night}
 
     copies._follow(node, copies._start_of(node), night)

@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import DesiredNodeShape, ProviderError
+from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.records import live_copy
 from cluster_reconciler.actors.records.live import live_files, read_label, write_label
 from cluster_reconciler.actors.runtime.monitors import live
@@ -41,8 +42,8 @@ class Trial:
         self.start_reconciler()
 
     def start_reconciler(self):
-        driver = self.world.cluster._driver
-        self.monitor = live.RunLiveFiles([self], driver, lambda at: at + self.lag, lambda: self.now)
+        view = DriverView(self.world.cluster._driver)
+        self.monitor = live.RunLiveFiles([self], view, lambda at: at + self.lag, lambda: self.now)
         self.monitor._thread = threading.Thread()  # The test makes the steps.
 
     def live_source_of(self, _identity):

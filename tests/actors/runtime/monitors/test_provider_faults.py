@@ -105,7 +105,7 @@ def test_at_most_32_warnings_are_given_when_a_provider_labels_its_machines_with_
     faults = ProviderFaults(ManualClock(at(0)), events.append)
     for number in range(100):
         faults.named("memory", [f"memory-{number}"])
-    assert (len(events), len(faults.warnings({}))) == (32, 32)
+    assert (len(events), len(faults.warnings({}.get))) == (32, 32)
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,7 @@ IDLE_GPU, BUSY_GPU = GpuReading(0, 2 * 10**9), GpuReading(30, 10**9)
 @pytest.fixture(scope="module")
 def running():
     with started() as cluster:
-        return cluster.status(), cluster.internals.assembly.state().nodes
+        return cluster.status(), cluster.internals.view.nodes()
 
 
 class Meter:
