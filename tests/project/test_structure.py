@@ -1,7 +1,9 @@
 """Rules about the product's files that the import contracts in pyproject.toml cannot express."""
 
+import ast
 import re
 import tomllib
+from fnmatch import fnmatch
 from graphlib import CycleError, TopologicalSorter
 
 import pytest
@@ -50,6 +52,20 @@ def imports_of(modules):
     return graph
 
 
+def driver_users_in(source):
+    """Return the innermost function around each use of an attribute `driver` or `_driver`."""
+
+    def users(node, function):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda):
+            function = getattr(node, "name", "<lambda>")
+        if isinstance(node, ast.Attribute) and node.attr in {"driver", "_driver"}:
+            yield function
+        for child in ast.iter_child_nodes(node):
+            yield from users(child, function)
+
+    return set(users(ast.parse(source), "<module>")) if "driver" in source else set()
+
+
 def circle_in(modules):
     try:
         TopologicalSorter(imports_of(modules)).prepare()
@@ -80,6 +96,41 @@ def test_no_module_uses_a_private_member_of_a_cluster_from_outside(modules):
     assert uses.pop(f"{PACKAGE}.actors.embedding.cluster")  # It defines the class that it uses.
     assert uses.pop(f"{PACKAGE}.actors.bench.peers_dask")  # That cluster is Dask's.
     assert {name: found for name, found in uses.items() if found} == {}
+
+
+def test_a_module_that_may_not_import_the_driver_does_not_reach_it_by_an_attribute(
+    modules, contracts
+):
+    [contract] = [each for each in contracts if "driver.view" in each["name"]]
+
+    uses = {
+        name: driver_users_in(source)
+        for name, source in modules.items()
+        if name.startswith(f"{PACKAGE}.actors.")
+        and not any(fnmatch(name, allowed) for allowed in contract["allowed_importers"])
+    }
+
+    assert {name: found for name, found in uses.items() if found} == {}
+
+
+@pytest.mark.parametrize(
+    ("module", "functions"),
+    [
+        ("assembly", {"__init__", "_resume", "begin", "_handled"}),
+        ("driver_actor", {"__init__", "on_receive", "on_contained"}),
+        ("host", {"connect", "handled"}),
+    ],
+)
+def test_an_object_that_threads_share_uses_the_driver_only_in_its_setup_and_the_drivers_thread(
+    modules, module, functions
+):
+    assert driver_users_in(modules[f"{PACKAGE}.actors.runtime.{module}"]) <= functions
+
+
+def test_a_use_of_the_driver_in_a_callback_does_not_count_as_part_of_the_setup():
+    source = "def __init__(self):\n    Monitor(lambda: self.driver.state)"
+
+    assert driver_users_in(source) == {"<lambda>"}
 
 
 def test_no_module_imports_a_path_that_is_only_kept_for_earlier_releases(modules, released_paths):
