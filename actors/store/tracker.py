@@ -68,7 +68,8 @@ class StoredStateTracker:
         self._restarts = view.restarts()
         self._gatherings = view.gatherings()
         self._waits_since: dict[NodeGroupId, datetime] = {}
-        self._run = view.desired.shape, view.draining
+        self._shape = view.desired.shape
+        self._draining = view.draining
         self._without_provider = tuple(
             StoredAttempt(
                 earlier.identity.node,
@@ -106,72 +107,124 @@ class StoredStateTracker:
 
         Call this in the driver's thread.
         """
-        view = self._view
-        if self._run[0] is not view.desired.shape or self._run[1] != view.draining:
-            self._run = view.desired.shape, view.draining
-            self.version += 1
-            if view.desired.shape.groups:
-                self._lost_outputs.clear()
-        account, billed_at = view.account, self._billed_at
-        # The next process must know how long this one has lived: the machines' timers began then.
-        is_due = account.prices and billed_at is not None and view.now - billed_at >= BILLED_EVERY
-        if account is not self._account or is_due:
-            self._account, self._billed_at = account, max(view.now, account.at or view.now)
-            self.version += 1
-        since = {name: b.since for name, b in view.backlogs.items() if b.since}
+        self._look_at_shape()
+        self._look_at_account()
+        self._look_at_backlogs()
+        self._look_at_gangs()
+        for slot in touched:
+            self._look_at_node(slot)
+
+    def _look_at_shape(self) -> None:
+        shape = self._view.desired.shape
+        draining = self._view.draining
+        if shape is self._shape and draining == self._draining:
+            return
+        self._shape = shape
+        self._draining = draining
+        self.version += 1
+        if shape.groups:
+            self._lost_outputs.clear()
+
+    def _look_at_account(self) -> None:
+        account = self._view.account
+        if account is self._account and not self._is_billing_due():
+            return
+        now = self._view.now
+        self._account = account
+        self._billed_at = max(now, account.at or now)
+        self.version += 1
+
+    def _is_billing_due(self) -> bool:
+        """Return whether the bills must be stored again, although the account is the same.
+
+        The next process must know how long this one has lived: the machines' timers began then.
+        """
+        if not self._account.prices or self._billed_at is None:
+            return False
+        return self._view.now - self._billed_at >= BILLED_EVERY
+
+    def _look_at_backlogs(self) -> None:
+        backlogs = self._view.backlogs
+        if not (backlogs or self._waits_since):
+            return
+        since = {name: backlog.since for name, backlog in backlogs.items() if backlog.since}
         if since != self._waits_since:
             self._waits_since = since
             self.version += 1
-        earlier, self._gatherings = self._gatherings, view.gatherings()
-        if self._gatherings != earlier:
+
+    def _look_at_gangs(self) -> None:
+        gatherings = self._view.gatherings()
+        if gatherings != self._gatherings:
             self.version += 1
-        for slot in touched:
-            node, restarts = view.node(slot), view.restarts_of(slot)
-            seen, seen_restarts = self._seen.get(slot, (None, 0))
-            if node is None:
-                self._seen.pop(slot, None)
-            elif seen is node and seen_restarts == restarts:
-                continue
-            else:
-                self._seen[slot] = node, restarts
-            is_gone = node is not None and node.record.stage is DESTROYED
-            rests = is_gone and node is not None and node.life is not None
+        # Equal ones are kept too: the next comparison then finds the same objects, and skips them.
+        self._gatherings = gatherings
+
+    def _look_at_node(self, slot: LogicalNodeId) -> None:
+        node = self._view.node(slot)
+        restarts = self._view.restarts_of(slot)
+        if node is None:
+            self._seen.pop(slot, None)
+            self._drop(slot, restarts)
+            return
+        seen, seen_restarts = self._seen.get(slot, (None, 0))
+        if seen is node and seen_restarts == restarts:
+            return
+        self._seen[slot] = node, restarts
+        if node.record.stage is not DESTROYED:
+            self._keep_active(slot, self._entry(slot, node, seen), restarts)
+        elif node.life is not None:
+            self._keep_resting(slot, self._entry(slot, node, seen), restarts)
+        elif node.trial_time:
             # Keep a rolling update's trial period for the next attempt, so that a killed reconciler
             # does not let a broken update continue.
-            is_over = is_gone and not rests and node is not None and not node.trial_time
-            kept = self._resting if rests else self._attempts
-            entry = None if node is None or is_over else self._entry(slot, node, seen)
+            self._keep_active(slot, self._entry(slot, node, seen), restarts)
+        else:
             # The next process inserts a destroyed node, which it does not count as a restart.
-            restarts += is_over
-            before = (
-                kept.get(slot) if entry else self._attempts.get(slot) or self._resting.get(slot)
-            )
-            if entry == before and restarts == self._restarts.get(slot, 0):
-                continue
-            self.version += 1
-            self._put(slot, entry, restarts, rests=rests)
+            self._drop(slot, restarts + 1)
 
-    def _put(
-        self, slot: LogicalNodeId, entry: StoredAttempt | None, restarts: int, *, rests: bool
-    ) -> None:
+    def _keep_active(self, slot: LogicalNodeId, entry: StoredAttempt, restarts: int) -> None:
+        """Store the entry of a node that has a machine, or is about to get one."""
+        if entry == self._attempts.get(slot) and restarts == self._restarts.get(slot, 0):
+            return
+        self._reset(slot, restarts)
+        self._attempts[slot] = entry
+        self._note_entry(slot, entry)
+
+    def _keep_resting(self, slot: LogicalNodeId, entry: StoredAttempt, restarts: int) -> None:
+        """Store the entry of a node whose machine is gone, but whose life must be remembered."""
+        if entry == self._resting.get(slot) and restarts == self._restarts.get(slot, 0):
+            return
+        self._reset(slot, restarts)
+        self._resting[slot] = entry
+        self._resting_specs[entry.spec] += 1
+        if self._new_resting is not None:
+            self._new_resting[slot] = entry
+        self._note_entry(slot, entry)
+
+    def _drop(self, slot: LogicalNodeId, restarts: int) -> None:
+        """Store nothing of the node but its number of restarts."""
+        has_entry = slot in self._attempts or slot in self._resting
+        if has_entry or restarts != self._restarts.get(slot, 0):
+            self._reset(slot, restarts)
+
+    def _reset(self, slot: LogicalNodeId, restarts: int) -> None:
+        """Begin a new version, in which the node has this number of restarts and no entry."""
+        self.version += 1
         if rested := self._resting.get(slot):
             self._resting_specs[rested.spec] -= 1
             if not (self._new_resting and self._new_resting.pop(slot, None)):
                 self._new_resting = None
         for known in (self._attempts, self._resting, self._restarts, self.versions):
             known.pop(slot, None)
-        if entry is not None:
-            (self._resting if rests else self._attempts)[slot] = entry
-            if rests:
-                self._resting_specs[entry.spec] += 1
-                if self._new_resting is not None:
-                    self._new_resting[slot] = entry
-            self.versions[slot] = self.version
-            self._lost_outputs.pop(slot, None)  # An abandoned fetch may still have completed.
-            if entry.life and type(entry.life.fetch) is NotFetched and not self._run[0].groups:
-                self._lost_outputs[slot] = entry.life.fetch.reason
         if restarts:
             self._restarts[slot] = restarts
+
+    def _note_entry(self, slot: LogicalNodeId, entry: StoredAttempt) -> None:
+        """Note the version of a new entry, and whether a shutdown has given up its outputs."""
+        self.versions[slot] = self.version
+        self._lost_outputs.pop(slot, None)  # An abandoned fetch may still have completed.
+        if entry.life and type(entry.life.fetch) is NotFetched and not self._shape.groups:
+            self._lost_outputs[slot] = entry.life.fetch.reason
 
     def take_new_resting(self) -> tuple[StoredAttempt, ...] | None:
         """Return the results that are new since the last call, or None if an older one changed."""
@@ -197,17 +250,16 @@ class StoredStateTracker:
         }
         specs = {key: spec for of_group in self._specs.values() for key, spec in of_group.items()}
         following = self._view.next_attempt_id + (0 if is_last else RESERVED_IDS)
-        shape, draining = self._run
-        restarts = {} if draining else dict(self._restarts)
+        restarts = {} if self._draining else dict(self._restarts)
         self._peers = {group: hosts for group, hosts in self._peers.items() if group in self._specs}
         gatherings = {
             group: replace(gathering, since=gathering.since and self._to_wall_time(gathering.since))
             for group, gathering in self._gatherings.items()
         }
         return Stored(
-            shape,
+            self._shape,
             min(following, ATTEMPT_ID_MAX),
-            draining,
+            self._draining,
             attempts,
             specs,
             restarts,
@@ -236,7 +288,7 @@ class StoredStateTracker:
         that.  Return None, meaning no delay, for any other node and during a shutdown.
         """
         entry, node = self._attempts.get(slot), self._view.node(slot)
-        if self._run[1] or node is None or entry is None or entry.life is None:
+        if self._draining or node is None or entry is None or entry.life is None:
             return None
         return lifecycle_of(node).fetch_timeout if entry.life.has_succeeded else None
 
