@@ -16,6 +16,7 @@ from datetime import UTC, datetime
 from functools import cached_property, partial
 from urllib.parse import unquote
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.view import DriverView
@@ -59,6 +60,50 @@ from cluster_reconciler.messages import (
 from cluster_reconciler.messages.records import JobRecord
 from cluster_reconciler.messages.spec_changes import COPY
 
+_LacksOutputs = Callable[[ManagedNode, str], bool]
+"""A function that returns whether an earlier job's outputs are gone from a folder."""
+
+
+class _Recipient(Struct, frozen=True):
+    """A node whose command is about to start, and to get its inputs and checkpoints."""
+
+    node: ManagedNode
+    life: Life
+    is_first: bool
+    """Whether its machine surely lacks the files.  Otherwise a missing folder is no fault."""
+
+    @property
+    def name(self) -> LogicalNodeId:
+        """Return the node's name."""
+        return self.node.record.logical_node_id
+
+    @property
+    def workdir(self) -> str:
+        """Return the user's folder in which the command runs, or "" if it has none."""
+        return self.node.record.desired.shape.options.get("workdir", "")
+
+    def reads_in_place(self, folder: str) -> bool:
+        """Return whether the input lies in the `workdir`, where no link can stand in for it."""
+        if not self.workdir:
+            return False
+        return _is_same(folder, f"{self.workdir}/outputs/{os.path.basename(folder)}")
+
+    def warn(self, text: str) -> None:
+        """Log a warning about the node's files, unless its machine may already have them."""
+        if self.is_first:
+            logger.warning("{}: {}", self.name, text)
+
+
+class _GivenFolder(Struct, frozen=True):
+    """A local folder that a command gets at its start."""
+
+    path: str
+    fetch: str = ""
+    """The id of the download that the folder must hold, if that is known."""
+
+
+_NO_FOLDER = _GivenFolder("")
+
 
 class Provenance:
     """Keeps runs that share an outputs folder from using each other's files.
@@ -81,7 +126,7 @@ class Provenance:
         """
         self._links: tempfile.TemporaryDirectory[str] | None = None
         self._lock = threading.Lock()
-        self.input_check: Callable[[ManagedNode], Callable[[ManagedNode, str], bool]] | None = None
+        self.input_check: Callable[[ManagedNode], _LacksOutputs] | None = None
         """The run's `Recorder.input_check`, which finds out if earlier jobs' files are gone."""
 
     def carry_out(self, provisioner: Provisioner, command: NodeManagerCommand) -> OperationOutcome:
@@ -278,56 +323,76 @@ class Provenance:
         The files may have been moved by another run that shares the outputs folder.  Raises
         CallFailed if an input is gone, unless the machine already received it at an earlier start.
         """
-        name = node.record.logical_node_id
-        workdir = node.record.desired.shape.options.get("workdir")
-        is_first = self._supplied.get(name) != node.attempt and self._is_ours(life)
-        lacks = self.input_check(node) if self.input_check and self._is_ours(life) else None
-        inputs, ids = [], {}
-        for folder in asked.inputs:
-            maker = LogicalNodeId(unquote(os.path.basename(folder)))
-            producer = self._view.node(maker)
-            fetch = life_of(producer).origin if producer else ""
-            current_path = self._locate(folder, maker, fetch, node)
-            is_gone = lacks and producer and current_path and lacks(producer, current_path)
-            # In a `workdir`, the step itself may move or consume the files.
-            if is_gone and is_first and not workdir:
-                cause = f"it needs the outputs of {maker}, but files in {current_path} are gone"
-                raise CallFailed(EffectError(f"{cause}; put them back, or run {maker} again"))
-            is_there = workdir and _is_same(folder, f"{workdir}/outputs/{os.path.basename(folder)}")
-            if current_path == folder:
-                inputs.append(folder)
-                ids[folder] = fetch
-            elif current_path and not is_there:
-                inputs.append(self._named_like(folder, current_path))
-            elif is_first:
-                raise CallFailed(
-                    EffectError(_why_no_input(maker, folder, current_path, self._file))
-                )
-        resumes = asked.resumes
-        if resumes and resumes == life.saved_to and not workdir and not self._holds(resumes, node):
-            left = [copy.folder for copy in life.copies if self._holds(copy.folder, node)]
-            copies = left or self._copies_of(node)
-            resumes = copies[-1] if copies else ""
-            if is_first:
-                then = f"continues from {resumes}" if resumes else "starts from scratch"
-                logger.warning(
-                    "{}: its checkpoints in {} are gone, so it {}", name, asked.resumes, then
-                )
-            asked = replace(asked, resumes=resumes)
-        if resumes and not workdir and os.path.lexists(resumes):
-            fetch = self._own_fetch_in(resumes, node) or life.origin
-            resumes = self._locate(resumes, name, fetch, node) or ""
-            ids[resumes] = fetch
-            if is_first and resumes != asked.resumes:
-                then = f"continues from its own in {resumes}" if resumes else "starts from scratch"
-                logger.warning("{}: {}, so it {}", name, _describe_content(asked.resumes), then)
-        elif not workdir and life.origin:
-            resumes = ""  # The user has removed it, and another run may fill it again.
-        self._supplied[name] = node.attempt
-        if asked.shared:
-            asked = replace(asked, shared=tuple(self._gang_folders(node, asked.shared)))
-        known = {folder: fetch for folder, fetch in ids.items() if folder and fetch}
-        return replace(asked, inputs=tuple(inputs), resumes=resumes, origins=known)
+        is_ours = self._is_ours(life)
+        is_supplied = self._supplied.get(node.record.logical_node_id) == node.attempt
+        recipient = _Recipient(node, life, is_first=is_ours and not is_supplied)
+        lacks = self.input_check(node) if self.input_check and is_ours else None
+        found = (self._input_for(recipient, folder, lacks) for folder in asked.inputs)
+        inputs = [folder for folder in found if folder.path]
+        checkpoint = self._checkpoint_for(recipient, asked.resumes)
+        self._supplied[recipient.name] = node.attempt
+        return replace(
+            asked,
+            inputs=tuple(folder.path for folder in inputs),
+            resumes=checkpoint.path,
+            shared=tuple(self._gang_folders(node, asked.shared)) if asked.shared else (),
+            origins={folder.path: folder.fetch for folder in (*inputs, checkpoint) if folder.fetch},
+        )
+
+    def _input_for(
+        self, recipient: _Recipient, folder: str, lacks: _LacksOutputs | None
+    ) -> _GivenFolder:
+        """Return the folder with the outputs that an earlier job had fetched to `folder`.
+
+        Raises CallFailed if the machine still needs them, and cannot get them.
+        """
+        maker = LogicalNodeId(unquote(os.path.basename(folder)))
+        producer = self._view.node(maker)
+        fetch = life_of(producer).origin if producer else ""
+        path = self._locate(folder, maker, fetch, recipient.node)
+        # The check also notes edited files in the job's record, so it runs for every start.
+        is_emptied = lacks and producer and path and lacks(producer, path)
+        # In a `workdir`, the step itself may move or consume the files.
+        if is_emptied and recipient.is_first and not recipient.workdir:
+            cause = f"it needs the outputs of {maker}, but files in {path} are gone"
+            raise CallFailed(EffectError(f"{cause}; put them back, or run {maker} again"))
+        if path == folder:
+            return _GivenFolder(folder, fetch)
+        if path and not recipient.reads_in_place(folder):
+            return _GivenFolder(self._named_like(folder, path))
+        if recipient.is_first:
+            raise CallFailed(EffectError(_why_no_input(maker, folder, path, self._file)))
+        return _NO_FOLDER
+
+    def _checkpoint_for(self, recipient: _Recipient, folder: str) -> _GivenFolder:
+        """Return the checkpoints from which a command continues, if its state names `folder`."""
+        if recipient.workdir:
+            return _GivenFolder(folder)
+        is_latest_copy = folder and folder == recipient.life.saved_to
+        if is_latest_copy and not self._holds(folder, recipient.node):
+            older = self._newest_copy_left(recipient)
+            recipient.warn(_gone_checkpoints_text(folder, older))
+            return self._own_checkpoint(recipient, older)
+        return self._own_checkpoint(recipient, folder)
+
+    def _newest_copy_left(self, recipient: _Recipient) -> str:
+        """Return the node's newest copy of checkpoints that is still on disk, or ""."""
+        reported = (copy.folder for copy in recipient.life.copies)
+        left = [folder for folder in reported if self._holds(folder, recipient.node)]
+        copies = left or self._copies_of(recipient.node)
+        return copies[-1] if copies else ""
+
+    def _own_checkpoint(self, recipient: _Recipient, folder: str) -> _GivenFolder:
+        """Return where the node's own files from `folder` are now, since a run may move them."""
+        origin = recipient.life.origin
+        if not os.path.lexists(folder):
+            # If it was fetched, the user has removed it, and another run may fill it again.
+            return _NO_FOLDER if origin else _GivenFolder(folder)
+        fetch = self._own_fetch_in(folder, recipient.node) or origin
+        path = self._locate(folder, recipient.name, fetch, recipient.node)
+        if path != folder:
+            recipient.warn(_replaced_checkpoints_text(folder, path))
+        return _GivenFolder(path, fetch) if path else _NO_FOLDER
 
     def _holds(self, folder: str, node: ManagedNode) -> bool:
         """Return whether the folder exists, and has not been filled by another job."""
@@ -510,6 +575,16 @@ def _describe_content(folder: str) -> str:
         return f"{folder} holds other files"
     at = f"{origin.fetched_at.astimezone():%Y-%m-%d %H:%M}"
     return f"{folder} holds what run {origin.run} fetched at {at}"
+
+
+def _gone_checkpoints_text(folder: str, older: str) -> str:
+    then = f"continues from {older}" if older else "starts from scratch"
+    return f"its checkpoints in {folder} are gone, so it {then}"
+
+
+def _replaced_checkpoints_text(folder: str, moved_to: str | None) -> str:
+    then = f"continues from its own in {moved_to}" if moved_to else "starts from scratch"
+    return f"{_describe_content(folder)}, so it {then}"
 
 
 def _why_no_input(maker: str, folder: str, moved_to: str | None, shape_file: str) -> str:
