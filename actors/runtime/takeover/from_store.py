@@ -7,12 +7,13 @@ remaining nodes.
 
 import os
 import shlex
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.records.spend import with_recorded_spend
@@ -86,7 +87,29 @@ MAY_HAVE_TASKS = (
 )
 
 _Announced = Mapping[AttemptIdentity, tuple[LogicalNodeSpec, LeaseFacts | None]]
-"""The attempts in the state file, each with its spec and its machine, if it has one."""
+"""The earlier attempts that providers are told to expect, each with its spec and its machine, if it
+has one.  At first these are the attempts in the state file.
+"""
+
+
+class _FileAtStart(Struct, frozen=True):
+    """The state file as a starting reconciler finds it."""
+
+    stored: Stored | None
+    """The content, or None if the file is missing or unusable."""
+    aside: Path | None = None
+    """The path to which an unusable file must be moved."""
+    warnings: tuple[str, ...] = ()
+    is_damaged: bool = False
+    """Whether the file is unusable, or a part of it is lost."""
+
+    @property
+    def is_refused(self) -> bool:
+        return self.aside is not None
+
+    @property
+    def has_attempts(self) -> bool:
+        return self.stored is not None and bool(self.stored.attempts)
 
 
 def unattended_of(provider: Provider) -> timedelta | None:
@@ -118,67 +141,94 @@ def take_over_from_store(
 
     Raises RunLocked or StartFailed, in which case nothing has changed.
     """
-    run_id = shape.run_id
-    warnings: list[str] = []
     with ExitStack() as locks:
-        lock_run(providers, run_id, locks)
-        stored, aside = _read(store, run_id, locks, warnings)
-        needs_listings = not (stored and stored.attempts)
-        contact = _first_contact(providers, shape, store, stored, is_damaged=aside is not None)
+        lock_run(providers, shape.run_id, locks)
+        file = _read(store, shape.run_id, locks)
+        contact = _first_contact(providers, shape, store.path, file)
+        stored = file.stored
         if contact is not None and stored is not None:
             stored = _without_unsent_orders(stored, contact)
-        announced = {
-            AttemptIdentity(run_id, attempt.node, attempt.attempt): (
-                file.spec_of(attempt),
-                attempt.lease,
-            )
-            for file in filter(None, [stored])
-            for attempt in file.attempts
-        }
-        _expect(providers, ((identity, *known) for identity, known in announced.items()))
-        unused = set() if aside else {*standby} - {spec.provider for spec, _ in announced.values()}
-        asked = [provider for provider in providers if provider.kind not in unused]
-        if contact is None:
-            answers = _answers(asked, run_id, are_needed=needs_listings)
-        else:
-            contact.ask_unused(unused)
-            answers = _answers_with_lists(asked, shape, contact, are_needed=needs_listings)
-        listings = {ProviderKind(p.kind): _listing(p, answers[p.kind], announced) for p in asked}
+        announced = _announced_in(stored)
+        _expect(providers, announced)
+
+        unasked = _unused_standby(standby, announced, file)
+        listings = _listings(
+            providers, shape, contact, announced, unasked, are_needed=not file.has_attempts
+        )
         listed = tuple(lease for listing in listings.values() for lease in listing.leases or ())
         beyond = tuple(lease for lease in listed if lease.out_of_reach)
         for lease in beyond:
             logger.warning(STILL_ALIVE, named_leftover(lease))
-        unknown = [lease.identity.node for lease in listed if lease.identity not in announced]
-        if unknown and run_id == DEFAULT_RUN:
-            logger.warning(MAY_BE_FOREIGN, some_of(unknown), store.path)
-        spend = None
-        if stored is None or store.loss:
-            is_damaged = bool(aside or store.loss)
-            spend = _lost_spend(stored or Stored(shape), records or store, is_damaged=is_damaged)
-        first = first_state(stored, listings, shape, refused=aside is not None, spend_from=spend)
-        news = ((attempt.identity, attempt.node.spec, attempt.lease) for attempt in first.attempts)
-        _expect(providers, (entry for entry in news if announced.get(entry[0]) != entry[1:]))
-        warnings += _ended_by_timers(first, listings)
+        if shape.run_id == DEFAULT_RUN:
+            _warn_of_foreign(listed, announced, store.path)
+
+        spend = _lost_spend(file, stored or Stored(shape), records or store)
+        first = first_state(stored, listings, shape, refused=file.is_refused, spend_from=spend)
+        _expect(providers, _not_yet_announced(first, announced))
+
         left = tuple(map(_left, first.without_provider))
-        for kind in sorted({lease.provider for lease in left}):
-            named = some_of(
-                [lease.lease_id or lease.node for lease in left if lease.provider == kind]
-            )
-            warnings.append(
-                f"provider {kind} is missing, and may still have machines of this run: {named}; "
-                f"start with it once more, or end them there and delete {store.path} after the run"
-            )
+        warnings = (
+            *file.warnings,
+            *_ended_by_timers(first, listings),
+            *_missing_providers(left, store.path),
+        )
         store.notes = (stored.notes if stored else {}) | store.notes
-        resumed = Resumed(store, first, aside, tuple(warnings), left)
+        resumed = Resumed(store, first, file.aside, warnings, left)
         return Takeover(first.first_attempt, listed, beyond, locks.pop_all(), resumed, contact)
 
 
-def _lost_spend(left: Stored, records: RunStore, *, is_damaged: bool) -> Stored | None:
-    """Add the recorded spend to what is `left` of a state file.  Return None for a new run."""
+def _announced_in(stored: Stored | None) -> _Announced:
+    if stored is None:
+        return {}
+    run_id = stored.shape.run_id
+    return {
+        AttemptIdentity(run_id, entry.node, entry.attempt): (stored.spec_of(entry), entry.lease)
+        for entry in stored.attempts
+    }
+
+
+def _not_yet_announced(first: FirstState, announced: _Announced) -> _Announced:
+    """Return the attempts that are taken over, but that the state file lacks or has otherwise."""
+    taken = {earlier.identity: (earlier.node.spec, earlier.lease) for earlier in first.attempts}
+    return {identity: now for identity, now in taken.items() if announced.get(identity) != now}
+
+
+def _unused_standby(
+    standby: Collection[str], announced: _Announced, file: _FileAtStart
+) -> set[str]:
+    """Return the providers on standby that need not be asked for the run's machines."""
+    if file.is_refused:  # The run may have used any of them.
+        return set()
+    return {*standby} - {spec.provider for spec, _ in announced.values()}
+
+
+def _lost_spend(file: _FileAtStart, left: Stored, records: RunStore) -> Stored | None:
+    """Add the recorded spend to what is `left` of a state file.
+
+    Return None if the file is intact, or the run is new.
+    """
+    if file.stored is not None and not file.is_damaged:
+        return None
     start = noted_start(records.path)
-    if start is None or (start.ended_at and not is_damaged):
+    if start is None or (start.ended_at and not file.is_damaged):
         return None
     return with_recorded_spend(left, start)
+
+
+def _warn_of_foreign(listed: Leases, announced: _Announced, path: Path) -> None:
+    """Warn that the listed machines which the state file lacks may be another program's."""
+    if unknown := [lease.identity.node for lease in listed if lease.identity not in announced]:
+        logger.warning(MAY_BE_FOREIGN, some_of(unknown), path)
+
+
+def _missing_providers(left: Sequence[LeftLease], path: Path) -> Iterator[str]:
+    """Yield a warning for each provider that has machines in the state file, but is not given."""
+    for kind in sorted({lease.provider for lease in left}):
+        named = some_of([lease.lease_id or lease.node for lease in left if lease.provider == kind])
+        yield (
+            f"provider {kind} is missing, and may still have machines of this run: {named}; "
+            f"start with it once more, or end them there and delete {path} after the run"
+        )
 
 
 def _ended_by_timers(first: FirstState, listings: Mapping[ProviderKind, Listing]) -> Iterator[str]:
@@ -190,42 +240,37 @@ def _ended_by_timers(first: FirstState, listings: Mapping[ProviderKind, Listing]
                 yield f"the machine of {earlier.identity.node} is gone; {BY_ITS_TIMER}"
 
 
-def _read(
-    store: RunStore, run_id: RunId, locks: ExitStack, warnings: list[str]
-) -> tuple[Stored | None, Path | None]:
-    """Lock and read the run's state file.
+def _read(store: RunStore, run_id: RunId, locks: ExitStack) -> _FileAtStart:
+    """Lock and read the run's state file.  Raises RunLocked or StartFailed."""
 
-    Return `(content, None)`, or `(None, backup_path)` if the file is damaged and must be moved
-    aside.  The content is None if there is no file.
-    """
-
-    def read() -> tuple[Stored | None, Path | None]:
+    def read() -> _FileAtStart:
         if os.path.exists(store.path) and not os.path.isfile(store.path):
             raise ValueError("it is no regular file; name a file")
         locks.push(store.lock())
         try:
-            return store.read(), None
+            stored = store.read()
         except StoreTooNew:
             raise
         except StoreRefused as refused:
             aside = store.backup_path()
-            warnings.append(
+            warning = (
                 f"{refused}; it is kept as {aside.name}, and the machines are found without it"
             )
-            return None, aside
+            return _FileAtStart(None, aside, warnings=(warning,), is_damaged=True)
+        if store.loss:
+            return _FileAtStart(stored, warnings=(warning_of(store.loss),), is_damaged=True)
+        return _FileAtStart(stored)
 
     try:
-        stored, aside = begin_call(LISTING_TIMEOUT, "the start", f"read {store.path}", read)()
+        file = begin_call(LISTING_TIMEOUT, "the start", f"read {store.path}", read)()
     except StartFailed as failed:
         if isinstance(failed.__cause__, BlockingIOError):
             raise RunLocked(f"another cluster uses {store.path}; close it first") from None
         if isinstance(failed.__cause__, StoreTooNew):
             raise StartFailed(str(failed.__cause__)) from None
         raise
-    if store.loss:
-        warnings.append(warning_of(store.loss))
-    refuse_other_run(stored, store.path, run_id)
-    return stored, aside
+    refuse_other_run(file.stored, store.path, run_id)
+    return file
 
 
 def refuse_other_run(stored: Stored | None, path: Path, run_id: RunId) -> None:
@@ -238,24 +283,19 @@ def refuse_other_run(stored: Stored | None, path: Path, run_id: RunId) -> None:
 
 
 def _first_contact(
-    providers: Sequence[Provider],
-    shape: ClusterShape,
-    store: RunStore,
-    stored: Stored | None,
-    *,
-    is_damaged: bool,
+    providers: Sequence[Provider], shape: ClusterShape, path: Path, file: _FileAtStart
 ) -> FirstContact | None:
     """Find out which providers the run has used, or return None if no job lists providers."""
-    noted = noted_as_used(store.path)
+    noted = noted_as_used(path)
     if noted is None and not shape.lists_providers:
         return None
     used = set(noted or ())
-    if noted is None and (is_damaged or store.loss):
+    if noted is None and file.is_damaged:
         used = {provider.kind for provider in providers}
-    if stored is not None:
+    if (stored := file.stored) is not None:
         ordered = (entry for entry in stored.attempts if entry.lease or noted is None)
         used |= {stored.specs[entry.spec].provider for entry in ordered}
-    return FirstContact(providers, shape.run_id, used, store.path)
+    return FirstContact(providers, shape.run_id, used, path)
 
 
 def _without_unsent_orders(stored: Stored, contact: FirstContact) -> Stored:
@@ -268,6 +308,25 @@ def _without_unsent_orders(stored: Stored, contact: FirstContact) -> Stored:
         elif entry.life is not None:
             resting.append(entry)
     return replace(stored, attempts=tuple(sent), resting=tuple(resting))
+
+
+def _listings(
+    providers: Sequence[Provider],
+    shape: ClusterShape,
+    contact: FirstContact | None,
+    announced: _Announced,
+    unasked: Collection[str],
+    *,
+    are_needed: bool,
+) -> dict[ProviderKind, Listing]:
+    """Ask all providers but the `unasked` for the run's machines.  Raises StartFailed."""
+    asked = [provider for provider in providers if provider.kind not in unasked]
+    if contact is None:
+        answers = _answers(asked, shape.run_id, are_needed=are_needed)
+    else:
+        contact.ask_unused(unasked)
+        answers = _answers_with_lists(asked, shape, contact, are_needed=are_needed)
+    return {ProviderKind(p.kind): _listing(p, answers[p.kind], announced) for p in asked}
 
 
 def _answers_with_lists(
@@ -348,13 +407,10 @@ def _noted_turns(provider: Provider, announced: _Announced) -> tuple[Turn, ...]:
     return tuple(filter(None, turns))
 
 
-def _expect(
-    providers: Sequence[Provider],
-    attempts: Iterable[tuple[AttemptIdentity, LogicalNodeSpec, LeaseFacts | None]],
-) -> None:
+def _expect(providers: Sequence[Provider], attempts: _Announced) -> None:
     """Tell each provider which nodes of an earlier reconciler are about to be taken over."""
     keeping = by_kind(providers, lambda can: can.takeover)
-    for identity, spec, lease in attempts:
+    for identity, (spec, lease) in attempts.items():
         if (provider := keeping.get(spec.provider)) is None or is_pooled(spec):
             continue
         known = None if spec == unknown_spec(identity, spec.provider) else spec
