@@ -9,6 +9,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.jobs import with_rows_of
@@ -24,6 +25,7 @@ from cluster_reconciler.actors.resume.gathering import command_digests, unfinish
 from cluster_reconciler.actors.resume.history import with_lost_rows
 from cluster_reconciler.actors.resume.keeping import (
     EarlierWork,
+    Keeping,
     OfferedJob,
     StoreTrust,
     keep,
@@ -111,54 +113,127 @@ def mend_store(folder: RunFolder, last: LoadedShape, inform: Inform) -> None:
     last used, which is needed if the whole state is lost.
     """
     store = RunStore(folder.state_file)
-    stored = None
-    is_refused = False
+    remains = _remains_of(store)
+    if remains.stored is not None and remains.stored.draining:
+        return
+    recovery = _recover(remains, folder, last, inform)
+    if not (remains.loss or recovery.proves_store_outdated):
+        return
+
+    warning = warning_of(remains.loss or f"{store.path} is older than the run's events")
+    mended = recovery.stored_with_spend()
+    # A file that is partly intact may be written again before the cluster has seen its damage.
+    lacks_spend = remains.stored is not None and mended != recovery.keeping.stored
+    if recovery.has_jobs_or_rows or lacks_spend:
+        with suppress(OSError):  # The cluster reports both the loss and the disk error.
+            if remains.is_refused:
+                with suppress(FileNotFoundError):
+                    store.move_to(store.backup_path())
+            store.write(with_cancelled(mended, recovery.cancelled))
+            inform(warning)
+            if recovery.successes:
+                jobs = counted(len(recovery.successes), "more job")
+                inform(f"the records and events prove the success of {jobs}")
+    elif remains.is_missing and _has_begun_attempts(folder):
+        inform(warning)  # The cluster cannot tell this from a first start.
+
+
+class _StoreRemains(Struct, frozen=True):
+    """What can still be read of a state file."""
+
+    stored: Stored | None
+    """The content, or None if the file is missing or unusable."""
+    loss: str | None
+    """A description of what is lost, or None if the file looks intact."""
+    is_refused: bool = False
+    """Whether the file exists, but is unusable."""
+
+    @property
+    def is_missing(self) -> bool:
+        return self.stored is None and not self.is_refused
+
+
+class _Recovery(Struct, frozen=True):
+    """What a run's records and events add to the remains of its state file."""
+
+    keeping: Keeping
+    proven: dict[str, int]
+    """The newest attempt of each node whose success an up-to-date store would know."""
+    cancelled: list[str]
+    has_added_rows: bool
+    start: StartRecord | None
+
+    @property
+    def successes(self) -> list[JobRecord]:
+        """Return the successes that the state file lacks."""
+        jobs = (offer.job for offer in self.keeping.kept.values())
+        return [job for job in jobs if job.outcome == "succeeded"]
+
+    @property
+    def proves_store_outdated(self) -> bool:
+        """Return whether the state file lacks a success that it must have had at some time."""
+        return any(job.attempt <= self.proven.get(job.node, 0) for job in self.successes)
+
+    @property
+    def has_jobs_or_rows(self) -> bool:
+        return bool(self.keeping.kept or self.cancelled or self.has_added_rows)
+
+    def stored_with_spend(self) -> Stored:
+        """Return the state with the recovered jobs and the spend.  This reads all records."""
+        if self.start is None:
+            return self.keeping.stored
+        return with_recorded_spend(self.keeping.stored, self.start)
+
+
+def _remains_of(store: RunStore) -> _StoreRemains:
     try:
         stored = store.read()
-        loss = store.loss if stored else f"{store.path} is missing"
     except StoreRefused as refused:
         loss = f"{refused}; it is kept as {store.backup_path().name}"
-        is_refused = True
-    base = stored or Stored(last.shape)
-    if base.draining:
-        return
-    if last.shape.rows and not base.shape.rows:  # Only the store's change log has survived.
-        base = replace(base, shape=last.shape)
+        return _StoreRemains(None, loss, is_refused=True)
+    if stored is None:
+        return _StoreRemains(None, f"{store.path} is missing")
+    return _StoreRemains(stored, store.loss)
+
+
+def _recover(
+    remains: _StoreRemains, folder: RunFolder, last: LoadedShape, inform: Inform
+) -> _Recovery:
+    """Gather what the run's records and events know beyond the `remains` of its state file.
+
+    Rows and unfinished work are looked for only if a part of the file is known to be lost.
+    """
+    base = _with_shape(remains.stored, last.shape)
     start = noted_start(folder.store)
     history = history_of(last, start.id) if start else History([], read([]))
-    if loss:
+    if remains.loss:
         base = replace(base, shape=_with_known_rows(base.shape, folder, start, history))
 
     offers, proven = known_successes(folder, history, base)
     recorded = [job for past in history.starts for job in past.latest().values()]
-    if loss:
+    if remains.loss:
         offers = (*_lost_work(recorded, history.found, base, inform), *offers)
     facts = EarlierWork(base, StoreTrust.DOUBTED, base.shape, offers, command_digests(base.shape))
-    keeping = keep(facts, datetime.now(UTC))
-    lost = [offer.job for offer in keeping.kept.values() if offer.job.outcome == "succeeded"]
-    if not loss and any(job.attempt <= proven.get(job.node, 0) for job in lost):
-        loss = f"{store.path} is older than the run's events"
-    if not loss:
-        return
+    return _Recovery(
+        keeping=keep(facts, datetime.now(UTC)),
+        proven=proven,
+        cancelled=[job.node for job in recorded if job.outcome == "cancelled"],
+        has_added_rows=any(base.shape.added_rows().values()),
+        start=start,
+    )
 
-    cancelled = [job.node for job in recorded if job.outcome == "cancelled"]
-    mended = with_recorded_spend(keeping.stored, start) if start else keeping.stored
-    # A file that is partly intact may be written again before the cluster has seen its damage.
-    lacks_spend = stored is not None and mended != keeping.stored
-    if keeping.kept or cancelled or lacks_spend or any(base.shape.added_rows().values()):
-        with suppress(OSError):  # The cluster reports both the loss and the disk error.
-            if is_refused:
-                with suppress(FileNotFoundError):
-                    store.move_to(store.backup_path())
-            store.write(with_cancelled(mended, cancelled))
-            inform(warning_of(loss))
-            if lost:
-                jobs = counted(len(lost), "more job")
-                inform(f"the records and events prove the success of {jobs}")
-    elif stored is None and not is_refused:
-        events = EventReader(folder.path).read()
-        if any(event.attempt for event in events):
-            inform(warning_of(loss))  # The cluster cannot tell this from a first start.
+
+def _with_shape(stored: Stored | None, last: ClusterShape) -> Stored:
+    """Return the stored state, with the run's `last` shape if it has lost its own."""
+    if stored is None:
+        return Stored(last)
+    if last.rows and not stored.shape.rows:  # Only the store's change log has survived.
+        return replace(stored, shape=last)
+    return stored
+
+
+def _has_begun_attempts(folder: RunFolder) -> bool:
+    return any(event.attempt for event in EventReader(folder.path).read())
 
 
 def _lost_work(
