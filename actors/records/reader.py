@@ -382,54 +382,92 @@ def read(homes: Iterable[str], only: str = "") -> Records:
     Beside an original, it counts only if it differs in size and records the end of the run.  If
     both record the end, it adds only cancellations.
     """
-    starts: dict[str, RecordedStart] = {}
-    faults: list[str] = []
-    job_homes: dict[str, str] = {}
-    kept: dict[int, JobRecord] = {}
-    sharing = Sharing()
-    sizes: dict[str, dict[str, int]] = {}
     distinct = {os.path.realpath(home): os.path.abspath(home) for home in homes}.values()
-    copies = {home for home in distinct if os.path.basename(home) == origins.PROJECT_COPY}
-    for home in sorted(distinct, key=copies.__contains__):
-        is_copy = home in copies
-        seen = {file for files in sizes.values() for file in files.items()} if is_copy else set()
+    merger = _RecordMerger(only)
+    for home in sorted(distinct, key=_is_project_copy):
+        merger.read_home(home)
+    return merger.records()
+
+
+def _is_project_copy(home: str) -> bool:
+    return os.path.basename(home) == origins.PROJECT_COPY
+
+
+class _RecordMerger:
+    """Reads one home after another, and merges the files that describe the same start."""
+
+    def __init__(self, only: str) -> None:
+        self._only = only
+        self._starts: dict[str, RecordedStart] = {}
+        self._faults: list[str] = []
+        self._job_homes: dict[str, str] = {}
+        self._sizes: dict[str, dict[str, int]] = {}
+        self._kept: dict[int, JobRecord] | None = None if only else {}
+        self._sharing = Sharing()
+
+    def read_home(self, home: str) -> None:
+        """Add the files of records in `home`.  A project's copy must come after the originals."""
+        is_copy = _is_project_copy(home)
+        seen = self._names_and_sizes() if is_copy else set()
         folder = f"{home}/{origins.RESULTS}"
-        sizes[folder] = _files_in(folder, faults)
-        for name, size in sizes[folder].items():
-            if only and not re.search(rf"\b{re.escape(only)}(\b|_)", name):
+        self._sizes[folder] = _files_in(folder, self._faults)
+        for name, size in self._sizes[folder].items():
+            if not self._is_wanted(name):
                 continue
-            original = starts.get(name.removesuffix(SUFFIX)) if is_copy else None
+            original = self._starts.get(name.removesuffix(SUFFIX)) if is_copy else None
             if original and (name, size) in seen:
                 continue
-            content = read_file(f"{folder}/{name}", None if only else kept, sharing)
-            if original:
-                if not (content.start and content.start.ended_at):
-                    continue  # The copy may be older than the original.
-                if original.record.ended_at:  # `cancel` may have run in a clone of the project.
-                    jobs = content.jobs.values()
-                    content.jobs = {job.id: job for job in jobs if job.outcome == "cancelled"}
-            faults += content.faults
-            if not (content.start or content.jobs):
-                if not (content.faults or only):  # A run that is up may be about to fill its file.
-                    cause = f"{folder}/{name} is empty, so the results of that start are unknown"
-                    faults.append(printable(f"{cause}; restore the file, or delete it"))
-                continue
-            record = content.start or _guessed_start(name, [*content.jobs.values()])
-            project = absolute(".." if is_copy else record.project or ".", home)
-            start = starts.setdefault(record.id, RecordedStart(record, project, {}))
-            for job in content.jobs.values():
-                is_elsewhere = job.id in start.jobs and job_homes[job.id] != home
-                if job.outcome == "started" and is_elsewhere:
-                    continue  # Its `outputs_to` changed while it ran.
-                start.jobs[job.id] = job
-                job_homes[job.id] = home
-            if content.start and not start.record.ended_at:
-                start.record = record
-                start.project = project
-    ordered = sorted(starts.values(), key=lambda start: (start.record.sorts_at, start.record.id))
-    records = Records(ordered, faults, job_homes)
-    records.sizes = sizes
-    return records
+            content = read_file(f"{folder}/{name}", self._kept, self._sharing)
+            if original is None:
+                self._add_file(content, home, name)
+            elif news := _news_in_copy(content, original):
+                self._add_file(news, home, name)
+
+    def records(self) -> Records:
+        starts = sorted(self._starts.values(), key=lambda s: (s.record.sorts_at, s.record.id))
+        records = Records(starts, self._faults, self._job_homes)
+        records.sizes = self._sizes
+        return records
+
+    def _names_and_sizes(self) -> set[tuple[str, int]]:
+        return {file for files in self._sizes.values() for file in files.items()}
+
+    def _is_wanted(self, name: str) -> bool:
+        return not self._only or bool(re.search(rf"\b{re.escape(self._only)}(\b|_)", name))
+
+    def _add_file(self, content: ParsedRecords, home: str, name: str) -> None:
+        self._faults += content.faults
+        if content.start or content.jobs:
+            self._add_start(content, home, name)
+        elif not (content.faults or self._only):  # A run that is up may be about to fill its file.
+            path = f"{home}/{origins.RESULTS}/{name}"
+            cause = f"{path} is empty, so the results of that start are unknown"
+            self._faults.append(printable(f"{cause}; restore the file, or delete it"))
+
+    def _add_start(self, content: ParsedRecords, home: str, name: str) -> None:
+        record = content.start or _guessed_start(name, [*content.jobs.values()])
+        project = absolute(".." if _is_project_copy(home) else record.project or ".", home)
+        start = self._starts.setdefault(record.id, RecordedStart(record, project, {}))
+        for job in content.jobs.values():
+            is_elsewhere = job.id in start.jobs and self._job_homes[job.id] != home
+            if job.outcome == "started" and is_elsewhere:
+                continue  # Its `outputs_to` changed while it ran.
+            start.jobs[job.id] = job
+            self._job_homes[job.id] = home
+        if content.start and not start.record.ended_at:
+            start.record = record
+            start.project = project
+
+
+def _news_in_copy(copy: ParsedRecords, original: RecordedStart) -> ParsedRecords | None:
+    """Return the part of a project's copy that counts beside the original, or None."""
+    if not (copy.start and copy.start.ended_at):
+        return None  # The copy may be older than the original.
+    if not original.record.ended_at:
+        return copy
+    # `cancel` may have run in a clone of the project.
+    cancelled = {job.id: job for job in copy.jobs.values() if job.outcome == "cancelled"}
+    return replace(copy, jobs=cancelled)
 
 
 def condition_in(
