@@ -189,36 +189,29 @@ def assess(
     """
     groups = _in_order(wanted)
     followed = {name for group in groups.values() for name in group.after}
-    files: Differences = {} if differences is None else differences
-    used = (data for job in records.values() for data in (job.made_from.inputs or {}).values())
-    mixed = {data.partition(MIXED)[2]: data for data in used if data and MIXED in data}
+    jobs = _RecordedJobs(records, outputs or {}, successes or {})
+    mixed = jobs.mixed_inputs()
     steps: dict[str, _Step] = {}
     verdicts: dict[TaskKey, Verdict] = {}
     reproducible: dict[TaskKey, str] = {}
     for name, group in groups.items():
-        before = {step: steps[step] for step in group.after}
-        now = _Present(current.get(name, Fingerprints()), before, files, group.input_paths, mixed)
-        now = now._replace(elsewhere=(elsewhere or {}).get(name, {}), after=wanted[name].after)
-        now = now._replace(code_gaps=group.code_gaps, tags=group.tags)
-        own = dict(_verdicts(group, records, outputs or {}, now))
-        if group.is_gang and (cancelled := [v for v in own.values() if type(v) is Cancelled]):
-            own = dict.fromkeys(own, cancelled[0])
+        now = _Present(
+            now=current.get(name, Fingerprints()),
+            steps={step: steps[step] for step in group.after},
+            differences={} if differences is None else differences,
+            input_paths=group.input_paths,
+            mixed=mixed,
+            elsewhere=(elsewhere or {}).get(name, {}),
+            after=wanted[name].after,
+            code_gaps=group.code_gaps,
+            tags=group.tags,
+        )
+        own = jobs.verdicts(group, now)
         verdicts |= own
         if name in followed:
-            due = (task for task, verdict in own.items() if isinstance(verdict, Stale | NotDone))
-            same: dict[TaskKey, JobRecord] = {}
-            for task in due:
-                last = [records[task]] if type(own[task]) is Stale else []
-                jobs = [*(successes or {}).get(task, ()), *last]
-                if jobs and _is_reproducible(jobs, records.get(task), outputs or {}, now):
-                    same[task] = jobs[-1]
-            if same and group.is_gang:  # The other members run again too.
-                same |= {task: records[task] for task in own if type(own[task]) is Done}
+            same = jobs.reproducible(group, own, now)
             reproducible |= {task: job.result_id or job.id for task, job in same.items()}
-            # What was made from such a result still holds, even if its repeat was interrupted.
-            results = {task: records[task] for task in own if task in records} | same
-            is_stale = any(type(own[task]) is Stale for task in own.keys() - same.keys())
-            steps[name] = _Step(earlier_step(group.tasks, results), is_stale, bool(group.new_files))
+            steps[name] = jobs.as_step(group, own, same)
     return Assessment(groups, verdicts, reproducible)
 
 
@@ -519,6 +512,65 @@ class _Present(NamedTuple):
         for name in after or ():
             if name not in self.after:
                 yield AfterStep(name, "dropped")
+
+
+class _RecordedJobs(Struct, frozen=True):
+    """The jobs that a run has had so far, from which `assess` judges one group after another."""
+
+    last: Mapping[TaskKey, JobRecord]
+    outputs: Mapping[str, Condition]
+    """The condition of the fetched files, by record id."""
+    successes: Mapping[TaskKey, Sequence[JobRecord]]
+    """The successes of the tasks that others depend on, oldest first."""
+
+    def mixed_inputs(self) -> dict[str, str]:
+        """Return the inputs that changed while a job ran, in the form of `_Present.mixed`."""
+        inputs = (job.made_from.inputs or {} for job in self.last.values())
+        used = (data for of_job in inputs for data in of_job.values())
+        return {data.partition(MIXED)[2]: data for data in used if data and MIXED in data}
+
+    def verdicts(self, group: Wanted, now: _Present) -> dict[TaskKey, Verdict]:
+        """Return the verdict on each task of the group.  One cancelled member cancels a gang."""
+        own = dict(_verdicts(group, self.last, self.outputs, now))
+        if group.is_gang and (cancelled := [v for v in own.values() if type(v) is Cancelled]):
+            return dict.fromkeys(own, cancelled[0])
+        return own
+
+    def reproducible(
+        self, group: Wanted, verdicts: Mapping[TaskKey, Verdict], now: _Present
+    ) -> dict[TaskKey, JobRecord]:
+        """Return the group's tasks whose repeat should give the same files, each with the success
+        that has given those files.
+        """
+        same: dict[TaskKey, JobRecord] = {}
+        for task, verdict in verdicts.items():
+            successes = self._successes_if_due(task, verdict)
+            if successes and _is_reproducible(successes, self.last.get(task), self.outputs, now):
+                same[task] = successes[-1]
+        if same and group.is_gang:  # The other members run again too.
+            same |= {task: self.last[task] for task in verdicts if type(verdicts[task]) is Done}
+        return same
+
+    def as_step(
+        self,
+        group: Wanted,
+        verdicts: Mapping[TaskKey, Verdict],
+        reproducible: dict[TaskKey, JobRecord],
+    ) -> _Step:
+        """Return what the group gives to the groups that depend on it."""
+        last = {task: self.last[task] for task in verdicts if task in self.last}
+        # What was made from a reproducible result still holds, even if its repeat was interrupted.
+        gives = earlier_step(group.tasks, last | reproducible)
+        others = verdicts.keys() - reproducible.keys()
+        is_stale = any(type(verdicts[task]) is Stale for task in others)
+        return _Step(gives, is_stale, lacks_tasks=bool(group.new_files))
+
+    def _successes_if_due(self, task: TaskKey, verdict: Verdict) -> Sequence[JobRecord]:
+        if isinstance(verdict, Stale):
+            return [*self.successes.get(task, ()), self.last[task]]
+        if isinstance(verdict, NotDone):
+            return self.successes.get(task, ())
+        return ()
 
 
 def _is_reproducible(
