@@ -57,7 +57,7 @@ READERS = {
     "actors/resume/image_tags:_look_up",
     "actors/resume/image_tags:present_tags",
     "actors/runtime/internals:providers_that_avoid",
-    "actors/service/costs/quotes:__init__",
+    "actors/service/costs/quotes:_ask_for_credits",
     "actors/service/costs/quotes:_left_alone",
     "actors/service/costs/quotes:_low_credit",
     "actors/service/costs/quotes:alone",
