@@ -61,7 +61,6 @@ READERS = {
     "actors/service/costs/quotes:_left_alone",
     "actors/service/costs/quotes:_low_credit",
     "actors/service/costs/quotes:alone",
-    "actors/service/leaving_answer:leaving_of",
     "actors/shapes/comparison:_effect_on",
     "executors/kinds/ssh:_check_words",
     "executors/providers/slurm/machines:_groups",

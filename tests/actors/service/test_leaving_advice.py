@@ -1,0 +1,71 @@
+"""Which advice a user gets who asks whether they can leave a run now."""
+
+from datetime import UTC, datetime
+
+import pytest
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.control.api.reports import RunInfo, RunStatus
+from cluster_reconciler.actors.service.leaving import words
+from cluster_reconciler.actors.service.leaving.advice import LeavingFacts, advice_for, when_safe
+from cluster_reconciler.actors.service.leaving.advice_text import advice_lines
+from cluster_reconciler.decider.leaving import MachineEnd, NodeProgress, Safe, Terms, if_left
+
+VIEW = RunStatus(RunInfo("r", "r", "", "running", None), datetime.now(UTC))
+PLAIN = LeavingFacts(
+    cases=(),
+    safe=Safe.NOW,
+    machine_ends=(),
+    is_all_here=False,
+    has_work_on_slurm=False,
+    lacks_shared_disk=False,
+    awaits_passes=False,
+    is_on_controller=False,
+    is_finish_useless=False,
+    other_host="add -H HOST",
+    logout_remedy="",
+)
+BILLS = Terms(True, None, MachineEnd.BILLS)
+BILLED = [words.Case(["job-0"], BILLS, if_left(BILLS, NodeProgress.BEGUN))]
+BUT = f"you can leave now, but {words.AT_WALL_TIME}"
+STAY = words.VERDICTS[Safe.AT_END]
+
+
+@pytest.mark.parametrize(
+    ("safe", "true_facts", "line"),
+    [
+        (Safe.NOW, "", "you can leave now"),
+        (Safe.NOW, "awaits_passes", "you can leave now"),
+        (Safe.NOW, "has_work_on_slurm", f"{BUT}; to avoid that, add -H HOST"),
+        (Safe.NOW, "has_work_on_slurm awaits_passes", BUT),
+        (Safe.NOW, "has_work_on_slurm is_on_controller", BUT),
+        (Safe.AT_END, "awaits_passes is_on_controller lacks_shared_disk", words.ON_TRIAL),
+        (Safe.LATER, "is_on_controller", words.VERDICTS[Safe.LATER]),
+        (Safe.AT_END, "is_on_controller lacks_shared_disk", words.NO_CONTROLLER),
+        (Safe.AT_END, "lacks_shared_disk", f"{STAY}; {words.SHARE_DISK}"),
+        (Safe.AT_END, "has_work_on_slurm", f"{STAY}; to leave sooner, add -H HOST"),
+        (Safe.SOON, "lacks_shared_disk", words.VERDICTS[Safe.SOON]),
+    ],
+)
+def test_the_first_line_gives_the_advice_of_the_first_case_that_applies(safe, true_facts, line):
+    cases = BILLED if safe > Safe.SOON else ()
+    facts = replace(PLAIN, safe=safe, cases=cases, **dict.fromkeys(true_facts.split(), True))
+
+    assert next(advice_lines(advice_for(facts), facts, VIEW)) == line
+
+
+def test_a_run_that_slurm_is_about_to_keep_going_can_be_left_soon():
+    facts = replace(PLAIN, safe=Safe.AT_END, awaits_passes=True)
+
+    assert when_safe(advice_for(facts), facts) is Safe.SOON
+
+
+@pytest.mark.parametrize(
+    ("is_on_controller", "remedy"), [(False, "linger"), (True, "(KillExcludeUsers)")]
+)
+def test_the_remedy_for_a_logout_depends_on_the_reconcilers_host(is_on_controller, remedy):
+    facts = replace(PLAIN, is_on_controller=is_on_controller, logout_remedy="linger")
+
+    *_, last = advice_lines(advice_for(facts), facts, VIEW)
+
+    assert last.endswith(remedy)
