@@ -5,7 +5,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cache, lru_cache
-from itertools import chain, repeat
+from itertools import repeat
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
@@ -18,7 +18,7 @@ from cluster_reconciler.actors.control.api.stale_jobs import with_verdict
 from cluster_reconciler.actors.control.run_dir.moved_outputs import current_outputs_folder
 from cluster_reconciler.actors.records.contents import ContentChecker, is_untouched
 from cluster_reconciler.actors.records.judge import FreshnessJudge, notices_of, sources_by_group
-from cluster_reconciler.actors.records.reader import condition_in, read
+from cluster_reconciler.actors.records.reader import Records, condition_in, read
 from cluster_reconciler.actors.shapes.former_settings import specs_elsewhere
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.decider import ManagedNode
@@ -60,53 +60,106 @@ def judged(
     A short status needs the `nodes` that it was built from.
     This scans the project's code and data, so it is too slow for a status that is polled.
     """
-    jobs = {job.node: job for job in status.nodes if job.result == "succeeded"}
-    if not (jobs or status.run.cancelled):
+    successes = {job.node: job for job in status.nodes if job.result == "succeeded"}
+    if not (successes or status.run.cancelled):
         return status
     recorder = cluster.internals.recorder
     before = cluster.internals.before_drain
     shape = before.desired.shape if before else cluster.internals.shape
-    listed = cache(origins.names_in)
-    checker = ContentChecker()
-    records = cache(lambda: read(recorder.homes()))
-
-    def present_condition(record: JobRecord) -> Condition:
-        name = record.node
-        job = jobs.get(name) or (nodes[name].life if name in nodes else None)
-        if job is None or not (folder := job.outputs) or is_untouched(folder, record):
-            return "intact"
-        view = NodeView(name, record.group, "", "succeeded", outputs=folder, origin=job.origin)
-        folder = current_outputs_folder(view, listed)
-        return condition_in(folder, record, checker, records) if folder else "gone"
-
-    def condition_of(record: JobRecord) -> Condition:
-        if record.id not in present:  # It is an earlier success, which only the records know.
-            return records().condition_of(record)
-        return checked.get(record.id) or present_condition(record)
-
     recorder.flush()
     latest = recorder.latest()
+    records = cache(lambda: read(recorder.homes()))
+    outputs = _OutputsChecker(successes, nodes, records)
+
     edits = [*_table_edits(shape)]
     trimmed = _trimmed(status, shape, latest.values())
     trimmed -= {edit.group for edit in edits if edit.removed}
-    batches, done = _batched(unlisted_in(status), trimmed, latest, nodes, present_condition)
-    checked = {done[batch.task].id: batch.condition for batch in batches if batch.condition}
-    present = {job.id for job in done.values()}
-    judge = FreshnessJudge(fingerprinter, recorder.homes(), condition_of)
-    # The judge also needs the times at which the other jobs of each batch ran.
-    covered = (job for task, job in latest.items() if task not in done and job.is_settled)
-    past = (job for run in {job.run for job in done.values()} for job in records().jobs_of(run))
+    batches, done = _batched(unlisted_in(status), trimmed, latest, nodes, outputs.present_condition)
+
+    judge = FreshnessJudge(fingerprinter, recorder.homes(), outputs.for_judge(done, batches))
     wanted = _wanted(status, shape, [batch.task for batch in batches], trimmed)
     sources = sources_by_group(shape, specs_elsewhere(file, shape))
-    assessment = judge.assess(wanted, sources, done, chain(covered, past))
+    assessment = judge.assess(wanted, sources, done, _past_jobs(latest, done, records))
     for edit in edits:
         assessment.verdicts.update(edit.outdated(assessment.verdicts))
-    if not before:  # The results of an ending run are saved, and the notices would outlive it.
-        notices = notices_of(assessment) + [edit.notice() for edit in edits if edit.added]
-        status = replace(status, warnings=(*status.warnings, *notices))
+
+    marked = _with_verdicts(status, batches, assessment)
+    if before:  # The results of an ending run are saved, and the notices would outlive it.
+        return marked
+    return _with_notices(marked, assessment, edits)
+
+
+class _OutputsChecker:
+    """Tells whether the fetched outputs of a live run's jobs are still as the jobs left them."""
+
+    def __init__(
+        self,
+        listed: Mapping[str, NodeView],
+        nodes: Mapping[str, ManagedNode],
+        records: Callable[[], Records],
+    ) -> None:
+        self._listed = listed
+        """The successes that the status lists.  The others are found in `nodes`."""
+        self._nodes = nodes
+        self._records = records
+        self._names_in = cache(origins.names_in)
+        self._contents = ContentChecker()
+
+    def present_condition(self, record: JobRecord) -> Condition:
+        """Return the condition of the outputs of a task's latest job, wherever they are now."""
+        name = record.node
+        job = self._listed.get(name) or (self._nodes[name].life if name in self._nodes else None)
+        if job is None or not job.outputs or is_untouched(job.outputs, record):
+            return "intact"
+        view = NodeView(name, record.group, "", "succeeded", outputs=job.outputs, origin=job.origin)
+        if folder := current_outputs_folder(view, self._names_in):
+            return condition_in(folder, record, self._contents, self._records)
+        return "gone"
+
+    def for_judge(
+        self, done: Mapping[TaskKey, JobRecord], batches: Iterable[_Batch]
+    ) -> Callable[[JobRecord], Condition]:
+        """Return a check for any job, which does not repeat those made for the `batches`."""
+        checked = {done[batch.task].id: batch.condition for batch in batches if batch.condition}
+        present = {job.id for job in done.values()}
+
+        def condition_of(record: JobRecord) -> Condition:
+            if record.id not in present:  # It is an earlier success, which only the records know.
+                return self._records().condition_of(record)
+            return checked.get(record.id) or self.present_condition(record)
+
+        return condition_of
+
+
+def _past_jobs(
+    latest: Mapping[TaskKey, JobRecord],
+    done: Mapping[TaskKey, JobRecord],
+    records: Callable[[], Records],
+) -> Iterator[JobRecord]:
+    """Yield the jobs that have run so far.  The records are read only if the judge needs them."""
+    # The judge also needs the times at which the other jobs of each batch ran.
+    for task, job in latest.items():
+        if task not in done and job.is_settled:
+            yield job
+    for run in {job.run for job in done.values()}:
+        yield from records().jobs_of(run)
+
+
+def _with_verdicts(
+    status: RunStatus, batches: Iterable[_Batch], assessment: Assessment
+) -> RunStatus:
+    """Return the status with the verdict on each success, whether it is listed or not."""
     if isinstance(status, ShortStatus):
         status = replace(status, unlisted=tuple(_by_verdict(status.unlisted, batches, assessment)))
     return with_assessment(status, assessment)
+
+
+def _with_notices(
+    status: RunStatus, assessment: Assessment, edits: Iterable["TableEdit"]
+) -> RunStatus:
+    """Return the status with the judge's notices, and one for each table that has new rows."""
+    notices = notices_of(assessment) + [edit.notice() for edit in edits if edit.added]
+    return replace(status, warnings=(*status.warnings, *notices))
 
 
 def _table_edits(shape: ClusterShape) -> Iterator["TableEdit"]:
