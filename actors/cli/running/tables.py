@@ -207,58 +207,97 @@ def headline(status: RunStatus) -> str:
 
 def status_lines(status: RunStatus) -> Iterator[str]:
     """Yield the output of `status`: the run's summary, its groups and its nodes."""
-    run = status.run
-    has_entries = any(group.providers for group in status.groups)
     yield headline(status)
     yield from cost_lines(status)
     yield from warm_lines(status)
+    yield from map(printable, _failure_lines(status))
+    if status.run.state == "ended":
+        yield from _tables_of_ended_run(status)
+    else:
+        yield from map(printable, _reconciler_lines(status))
+        yield from leaving_lines(status)
+        yield from map(printable, open_lines(status))
+        yield from map(printable, _difference_lines(status))
+        yield from warning_lines(status)
+        yield from _idle_lines(status.nodes)
+        yield from _group_tables(status)
+        yield from _node_tables(status)
+    yield from _unlisted_part(status)
+
+
+def _failure_lines(status: RunStatus) -> Iterator[str]:
+    """Yield what has cut the run short or holds up its end, what failed, and what is unfetched."""
+    run = status.run
     if run.state != "running":
-        retries = run.left and run.pid and _keeps_trying(run)
-        causes = status.refusal, costs.why_out_of_budget(status), retries
-        yield from (printable(cause) for cause in causes if cause)
+        if status.refusal:
+            yield status.refusal
+        if why := costs.why_out_of_budget(status):
+            yield why
+        if run.left and run.pid:
+            yield _keeps_trying(run)
     if status.failure:
-        yield printable(f"first failure: {status.failure}")
-    yield from (printable(text) for text in status.unfetched)
-    if run.state == "ended":
-        if has_entries:
-            yield from ("", _entries_table(status))
-        yield from ("", *result_lines(status, condensed=False)) if jobs_of(status) else ()
-        yield from _unlisted_part(status)
+        yield f"first failure: {status.failure}"
+    yield from status.unfetched
+
+
+def _reconciler_lines(status: RunStatus) -> Iterator[str]:
+    """Yield the run's file, and its reconciler's pid or, if Slurm runs that, its next pass."""
+    run = status.run
+    file = run.file or _PROGRAM
+    if not run.next_pass:
+        yield f"file {file}, pid {run.pid or 'none'}, unattended {_unattended(run)}"
         return
-    pid = "" if run.next_pass else f", pid {run.pid or 'none'}"
-    yield printable(f"file {run.file or _PROGRAM}{pid}, unattended {_unattended(run)}")
-    if run.next_pass and status.finished and not status.ends_with_jobs:
+    yield f"file {file}, unattended {_unattended(run)}"
+    if status.finished and not status.ends_with_jobs:
         down = hint(files_of(run), "down")
-        yield printable(f"all jobs have ended, but --keep holds the run; {down} ends it")
-    if run.next_pass:
-        yield printable(f"the reconciler's next pass: {run.next_pass}")
-    yield from leaving_lines(status)
-    yield from map(printable, open_lines(status))
-    yield from (printable(f"differs from the file: {text}") for text in status.differences)
-    unfinished = (pair for pair in all_nodes(status) if pair[0].result != "succeeded")
-    if old := [name for node, names in unfinished if node.has_old_code for name in names]:
-        yield printable(f"nodes with older code: {some(old, 10)}")
-    yield from warning_lines(status)
-    yield from _idle_lines(status.nodes)
-    groups = [
-        (
-            g.group,
-            f"{'?' if run.running is None else g.running}/{g.count - g.stopped}",
-            _providers(g),
-        )
-        for g in status.groups
-    ]
-    yield from ("", table(("GROUP", "RUNNING", "PROVIDER"), groups), "")
-    if has_entries:
+        yield f"all jobs have ended, but --keep holds the run; {down} ends it"
+    yield f"the reconciler's next pass: {run.next_pass}"
+
+
+def _difference_lines(status: RunStatus) -> Iterator[str]:
+    """Yield how the run differs from its file, and which of its nodes have older code."""
+    for text in status.differences:
+        yield f"differs from the file: {text}"
+    old: list[str] = []
+    for node, names in all_nodes(status):
+        if node.has_old_code and node.result != "succeeded":
+            old += names
+    if old:
+        yield f"nodes with older code: {some(old, 10)}"
+
+
+def _tables_of_ended_run(status: RunStatus) -> Iterator[str]:
+    if _has_entries(status):
+        yield from ("", _entries_table(status))
+    if jobs_of(status):
+        yield from ("", *result_lines(status, condensed=False))
+
+
+def _group_tables(status: RunStatus) -> Iterator[str]:
+    """Yield a table of the groups and one of their lists' entries, between empty lines."""
+    rows = []
+    for group in status.groups:
+        running = "?" if status.run.running is None else group.running
+        rows.append((group.group, f"{running}/{group.count - group.stopped}", _providers(group)))
+    yield from ("", table(("GROUP", "RUNNING", "PROVIDER"), rows), "")
+    if _has_entries(status):
         yield from (_entries_table(status), "")
+
+
+def _node_tables(status: RunStatus) -> Iterator[str]:
+    """Yield a table of the jobs that have ended, and one of the other nodes."""
+    ended = tuple(node for node in status.nodes if node.result)
     going = [node for node in status.nodes if not node.result]
-    if ended := tuple(node for node in status.nodes if node.result):
+    if ended:
         yield from result_lines(replace(status, nodes=ended), condensed=False)
-        if going:
-            yield ""
+    if ended and going:
+        yield ""
     if going or not ended:
         yield from nodes_lines(going, status.at, with_provider=lists_providers(status))
-    yield from _unlisted_part(status)
+
+
+def _has_entries(status: RunStatus) -> bool:
+    return any(group.providers for group in status.groups)
 
 
 def _providers(group: GroupView) -> str:
