@@ -5,6 +5,7 @@ import shlex
 import time
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
+from enum import Enum, auto
 from math import inf
 from pathlib import Path
 
@@ -272,52 +273,126 @@ def wait_after(
     With `leaves_queues` and no `timeout`, do not wait for nodes that are queued at a scheduler such
     as Slurm.  With `until_healthy`, services must also last for their `min_healthy_time`.
     """
-    from cluster_reconciler.actors.control.client.repeated_failures import RepeatedFailures  # noqa: PLC0415 - slow
-
+    has_timeout = timeout is not None
+    start = _StartWatcher(
+        run, leaves_queues=leaves_queues and not has_timeout, until_healthy=until_healthy
+    )
     deadline = time.monotonic() + (default if timeout is None else timeout).total_seconds()
-    failures = RepeatedFailures(only_waits=True)
-    repeated: dict[str, str | None] = {}
     capacity = _CapacityWarnings(run, timeout)
-    trials = Trials(run.progress)
-    queued_at = inf
     while True:
         began = time.monotonic()
         status = run.status()
         pause = max(POLL_S, 5 * (time.monotonic() - began))
-        why = status.stalled or _why_stuck_between_passes(status)
-        jobs = {job.node for job in jobs_of(status)}
-        events = run.report_events(news)
-        crash = trials.why_failed(status, events) if until_healthy else None
-        why = why or crash
-        for event in events:
-            # A job has its own count of tries, and may wait for the machine of another.
-            if event.node not in jobs or (event.kind != "failed" and not is_under_way(status)):
-                group = group_of(event.node or "")
-                repeated[group] = repeated.get(group) or failures.why_give_up(event)
-        why = why or _why_unserved(repeated, status)
-        if is_cut_short(status):
-            return _outcome(run, _wait_for_jobs(run, news, timeout) or status)
-        if status.finished and status.run.state in {"stopping", "ended"}:
-            return status
-        is_queue = leaves_queues and timeout is None and not why and _waits_only_for_queues(status)
-        queued_at = min(queued_at, began) if is_queue else inf
-        has_started = (status.started if jobs else status.converged) or began >= queued_at + QUEUE_S
-        if ends_for_lack_of_jobs(status):
-            if status.run.state == "ended":
+        start.observe(status, run.report_events(news), began)
+        match _course_of(status):
+            case _RunCourse.CUT_SHORT:
+                return _outcome(run, _wait_for_jobs(run, news, timeout) or status)
+            case _RunCourse.COMPLETE:
                 return status
-        elif status.run.state in {"stopping", "ended"}:
-            how = "has ended" if is_archived(run.folder) else "is ending"
-            raise RequestRefused(f"run {run.name} {how}")
-        elif has_started and not crash and not (until_healthy and trials.go_on(status)):
-            return _wait_for_submissions(run, status, deadline)
+            case _RunCourse.SHUT_DOWN:
+                raise _shut_down(run)
+            case _RunCourse.GOES_ON if start.is_done(status):
+                return _wait_for_submissions(run, status, deadline)
         capacity.check(status, awaited_at_start(status.nodes))
-        if timeout is None and any(map(_has_own_limit, status.nodes)):
-            deadline = time.monotonic() + default.total_seconds()
-        if why and timeout is None:
-            raise NotReady(why, status)
+        if not has_timeout:
+            if start.why_give_up:
+                raise NotReady(start.why_give_up, status)
+            if any(map(_has_own_limit, status.nodes)):
+                deadline = time.monotonic() + default.total_seconds()
         if (left := deadline - time.monotonic()) <= 0:
             raise _late_start(status, until_healthy=until_healthy)
         time.sleep(min(pause, 2.0, left))
+
+
+class _RunCourse(Enum):
+    """Says whether a run goes on, or why it does not, for a client that waits for its start."""
+
+    GOES_ON = auto()
+    CUT_SHORT = auto()
+    """The run lacks money or machines."""
+    COMPLETE = auto()
+    """The run is over because it has no work left."""
+    EMPTY = auto()
+    """The run has no jobs to execute, and is about to end."""
+    SHUT_DOWN = auto()
+    """The run is being ended, or has been, before its work was done."""
+
+
+def _course_of(status: RunStatus) -> _RunCourse:
+    is_ending = status.run.state in {"stopping", "ended"}
+    if is_cut_short(status):
+        return _RunCourse.CUT_SHORT
+    if status.finished and is_ending:
+        return _RunCourse.COMPLETE
+    if ends_for_lack_of_jobs(status):
+        return _RunCourse.COMPLETE if status.run.state == "ended" else _RunCourse.EMPTY
+    if is_ending:
+        return _RunCourse.SHUT_DOWN
+    return _RunCourse.GOES_ON
+
+
+def _shut_down(run: Connection) -> RequestRefused:
+    how = "has ended" if is_archived(run.folder) else "is ending"
+    return RequestRefused(f"run {run.name} {how}")
+
+
+class _StartWatcher:
+    """Follows a run from poll to poll, and tells whether its nodes have started, or never will."""
+
+    def __init__(self, run: Connection, *, leaves_queues: bool, until_healthy: bool) -> None:
+        from cluster_reconciler.actors.control.client.repeated_failures import RepeatedFailures  # noqa: PLC0415 - slow
+
+        self._leaves_queues = leaves_queues
+        self._trials = Trials(run.progress) if until_healthy else None
+        self._failures = RepeatedFailures(only_waits=True)
+        self._repeated: dict[str, str | None] = {}
+        """The first repeated failure of each group, if any."""
+        self._failed_trial: str | None = None
+        self._queued_since = inf
+        """Since when nothing but a scheduler's queue has held up the start."""
+        self._polled_at = 0.0
+        self.why_give_up: str | None = None
+        """Why further waiting is of no use, as of the last poll."""
+
+    def observe(self, status: RunStatus, events: Sequence[RunEvent], at: float) -> None:
+        """Take the status of the poll that began `at` that time, and the events read after it."""
+        self._polled_at = at
+        if self._trials:
+            self._failed_trial = self._trials.why_failed(status, events)
+        self._count_failures(status, events)
+        self.why_give_up = (
+            status.stalled
+            or _why_stuck_between_passes(status)
+            or self._failed_trial
+            or _why_unserved(self._repeated, status)
+        )
+        if self._leaves_queues and not self.why_give_up and _waits_only_for_queues(status):
+            self._queued_since = min(self._queued_since, at)
+        else:
+            self._queued_since = inf
+
+    def _count_failures(self, status: RunStatus, events: Sequence[RunEvent]) -> None:
+        jobs = {job.node for job in jobs_of(status)}
+        for event in events:
+            # A job has its own count of tries, and may wait for the machine of another.
+            if event.node in jobs and (event.kind == "failed" or is_under_way(status)):
+                continue
+            group = group_of(event.node or "")
+            if not self._repeated.get(group):
+                self._repeated[group] = self._failures.why_give_up(event)
+
+    def is_done(self, status: RunStatus) -> bool:
+        """Return whether the wait can end with success, given the status that was observed last.
+
+        The first time that only `min_healthy_time` is left to wait for, this tells the user.
+        """
+        has_started = status.started if jobs_of(status) else status.converged
+        is_left_to_queue = self._polled_at >= self._queued_since + QUEUE_S
+        if not (has_started or is_left_to_queue):
+            return False
+        if self._trials is None:
+            return True
+        return not self._failed_trial and not self._trials.go_on(status)
 
 
 def _why_unserved(causes: Mapping[str, str | None], status: RunStatus) -> str | None:
