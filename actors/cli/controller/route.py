@@ -11,6 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from cluster_reconciler.actors.cli.arguments import Options, Verb
 from cluster_reconciler.actors.cli.exit_codes import NOT_RUN
@@ -37,7 +38,7 @@ def verb_for(words: list[str], options: Options) -> Verb | None:
     if is_controller():
         return None
     try:
-        return _work(words, options, controlled_runs())
+        return _remote_handler(words, options, controlled_runs())
     except RequestRefused as refused:
         return partial(report, refused)
 
@@ -66,37 +67,78 @@ def _later(name: str, *arguments: object) -> Verb:
     return run
 
 
-def _work(words: list[str], options: Options, runs: list[Controlled]) -> Verb | None:
-    if options.verb == "ps":
-        is_remote = options.controller or any(run.is_open for run in runs)
-        return _later("ps", runs) if is_remote else None
-    if options.verb == "results" and options.all:  # It reads the records that have come home.
-        return None
-    if options.verb == "run":
-        if options.name and (why := why_not_at(options.controller or "", "", options.name)):
-            raise RequestRefused(why)
-        return _later("run", words) if options.controller else None
-    if options.verb == "gc" and {*options.forget} & {run.host for run in runs}:
+def _remote_handler(words: list[str], options: Options, runs: list[Controlled]) -> Verb | None:
+    """Return the handler that involves a controller, or None if the subcommand needs none.
+
+    `runs` holds this machine's records of remote runs.  Raises RequestRefused.
+    """
+    match options.verb:
+        case "ps":
+            is_remote = options.controller or any(run.is_open for run in runs)
+            return _later("ps", runs) if is_remote else None
+        case "results" if options.all:  # It reads the records that have come home.
+            return None
+        case "run":
+            return _of_new_job(words, options)
+        case "gc":
+            return _of_gc(words, options, runs)
+        case "up" if options.finish or options.pass_of:
+            return None
+        case "up" | "doctor" | "offers":
+            return _of_files(words, options, runs)
+        case _:
+            return _of_existing_run(words, options, runs)
+
+
+def _of_new_job(words: list[str], options: Options) -> Verb | None:
+    """Route `run`, which goes to the controller that `-H` names."""
+    if options.name and (why := why_not_at(options.controller or "", "", options.name)):
+        raise RequestRefused(why)
+    return _later("run", words) if options.controller else None
+
+
+def _of_gc(words: list[str], options: Options, runs: list[Controlled]) -> Verb | None:
+    """Route `gc` by the hosts that it is to forget, or else by its shape files."""
+    if any(run.host in options.forget for run in runs):
         return _later("forget", runs)
-    if options.verb == "gc" and not options.files and _lacks_nodes_on(options.forget):
-        options.run, options.names = None, []  # So the controller of this folder's run is asked.
-    if "run" in options and options.verb != "up":
-        chosen = _chosen(options, runs)
-        names = options.names if options.verb == "apply" else []
-        files = [word for word in names if word.lower().endswith(_SUFFIXES)]
-        if files and not options.run and len(options.names) == 1:
-            runs_of_file = [run for run in runs if run.file == full_name(files[0]) and run.is_open]
-            chosen = runs_of_file or chosen
-        if not chosen and files and _keys_in(files[0])[0]:
-            raise RequestRefused(
-                f"{files[0]} names a controller, where this machine has started no such run; "
-                "a run cannot move, so end it with `down` if it is up here, and use `up -d`"
-            )
-        handler = "of_results" if options.verb in {"results", "logs"} else "of_runs"
-        return _later(handler, words, chosen) if chosen else None
-    if options.verb == "up" and (options.finish or options.pass_of):
-        return None
+    if not options.files and _lacks_nodes_on(options.forget):
+        # The controller of this folder's run may know those hosts, so it is asked.
+        options.run = None
+        options.names = []
+        return _of_existing_run(words, options, runs)
     return _of_files(words, options, runs)
+
+
+def _of_existing_run(words: list[str], options: Options, runs: list[Controlled]) -> Verb | None:
+    """Route a subcommand such as `status`, which goes to where its run is."""
+    find = _runs_to_apply_to if options.verb == "apply" else _runs_meant
+    meant = find(options, runs)
+    if not meant:
+        return None
+    handler = "of_results" if options.verb in {"results", "logs"} else "of_runs"
+    return _later(handler, words, meant)
+
+
+def _runs_to_apply_to(options: Options, runs: list[Controlled]) -> list[Controlled]:
+    """Return the remote runs that `apply` could be meant for, or an empty list if it is local.
+
+    If a shape file is its only argument, that file's own run comes before the current directory's.
+    """
+    meant = _runs_meant(options, runs)
+    file = next((word for word in options.names if word.lower().endswith(_SUFFIXES)), None)
+    if file is None:
+        return meant
+    names_only_file = options.names == [file] and not options.run
+    if names_only_file:
+        runs_of_file = [run for run in runs if run.file == full_name(file) and run.is_open]
+        if runs_of_file:
+            return runs_of_file
+    if not meant and _keys_in(file)[0]:
+        raise RequestRefused(
+            f"{file} names a controller, where this machine has started no such run; "
+            "a run cannot move, so end it with `down` if it is up here, and use `up -d`"
+        )
+    return meant
 
 
 def _lacks_nodes_on(hosts: list[str]) -> bool:
@@ -165,39 +207,86 @@ def _keys_in(
     return "", "", ""
 
 
-def _chosen(options: Options, runs: list[Controlled]) -> list[Controlled]:
+class _RunClues(NamedTuple):
+    """What the command line and the current directory say about the run that is meant."""
+
+    verb: str | None
+    name: str | None
+    """The value of `--run`, or else the first argument if that names a remote run."""
+    first_word: str
+    """The first argument if it is in the place of a run's name, or else ""."""
+    here: Path | None
+    project: Path | None
+    """The nearest project file, such as `cluster.toml`."""
+
+
+def _runs_meant(options: Options, runs: list[Controlled]) -> list[Controlled]:
     """Return the remote runs that the user's subcommand could be meant for, or an empty list if it
     should run locally.
 
     `runs` holds this machine's records of remote runs.  If several match, they must be on the same
     controller host, which then picks one.
     """
-    words = options.names if options.verb not in {"cp", "dashboard"} else []
-    name = options.run or next((w for w in words[:1] if any(r.is_called(w) for r in runs)), None)
-    if name and not options.run and _is_of_local_group(name, options):
-        name = None
-    here, project = whereabouts()
-    matches = (
-        [run for run in runs if run.is_called(name)] if name else _of_folder(runs, here, project)
-    )
-    matches = [run for run in matches if run.is_open] or matches[:1]
-    declared = None
-    if project and not (matches and matches[0].is_open) and not (name and matches):
-        host, python, declared_name = _keys_in(str(project))
-        if host and not name and options.verb != "apply":
-            _refuse_if_moved(str(project), declared_name, runs)
-        if host and name in {None, declared_name} and not (matches and matches[0].host == host):
-            names = (declared_name,) * bool(declared_name)
-            declared = Controlled(host, python, str(project), names=names)
-            matches = [declared]
+    clues = _clues_of(options, runs)
+    recorded = _recorded_runs(clues, runs)
+    declared = _declared_run(clues, recorded, runs)
+    matches = [declared] if declared else recorded
+    if not matches:
+        return []
     if len({run.host for run in matches}) > 1:
         raise _several(matches)
-    first = name or "".join(words[:1])
-    if not matches or _is_local(first, name, matches, project):
+    if _is_local(clues.name or clues.first_word, clues.name, matches, clues.project):
         return []
     if declared:
         _require_trusted(declared)
     return matches
+
+
+def _clues_of(options: Options, runs: list[Controlled]) -> _RunClues:
+    may_begin_with_name = options.verb not in {"cp", "dashboard"}
+    word = options.names[0] if may_begin_with_name and options.names else ""
+    return _RunClues(options.verb, _run_name(word, options, runs), word, *whereabouts())
+
+
+def _run_name(first_word: str, options: Options, runs: list[Controlled]) -> str | None:
+    if options.run:
+        return options.run
+    if not (first_word and any(run.is_called(first_word) for run in runs)):
+        return None
+    return None if _is_of_local_group(first_word, options) else first_word
+
+
+def _recorded_runs(clues: _RunClues, runs: list[Controlled]) -> list[Controlled]:
+    """Return the open records that fit the clues, or else the latest closed one that does."""
+    if clues.name:
+        matches = [run for run in runs if run.is_called(clues.name)]
+    else:
+        matches = _of_folder(runs, clues.here, clues.project)
+    return [run for run in matches if run.is_open] or matches[:1]
+
+
+def _declared_run(
+    clues: _RunClues, recorded: list[Controlled], runs: list[Controlled]
+) -> Controlled | None:
+    """Return the remote run that the project file declares, if it fits better than `recorded`.
+
+    `recorded` holds those of `runs` that fit the clues.  Raises RequestRefused if the project has
+    moved since its run began.
+    """
+    is_settled = bool(recorded) and (recorded[0].is_open or bool(clues.name))
+    if is_settled or not clues.project:
+        return None
+    file = str(clues.project)
+    host, python, name = _keys_in(file)
+    if not host:
+        return None
+    if not clues.name and clues.verb != "apply":
+        _refuse_if_moved(file, name, runs)
+    if clues.name not in {None, name}:
+        return None
+    if recorded and recorded[0].host == host:
+        return None
+    return Controlled(host, python, file, names=(name,) if name else ())
 
 
 def _require_trusted(run: Controlled) -> None:
