@@ -5,13 +5,12 @@
 import json
 import os
 import shlex
-import signal
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from importlib import import_module
-from math import inf
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -19,8 +18,14 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli import exit_codes
 from cluster_reconciler.actors.cli.arguments import Options, mode_of
+from cluster_reconciler.actors.cli.controller.forwarded import (
+    INTERRUPTED,
+    READS_FILE,
+    ForwardedCommand,
+    forwarded_command,
+)
 from cluster_reconciler.actors.cli.controller.relay import forward
-from cluster_reconciler.actors.cli.output import Output, as_json
+from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
 from cluster_reconciler.actors.control.run_dir.controlled import (
     Controlled,
@@ -33,14 +38,11 @@ from cluster_reconciler.actors.ssh_controller.dial import connected
 from cluster_reconciler.actors.ssh_controller.link import ControllerLink
 
 if TYPE_CHECKING:
+    from cluster_reconciler.actors.cli.controller.ps_listing import ControllerRuns
+    from cluster_reconciler.actors.control.api.reports import RunInfo
     from cluster_reconciler.actors.ssh_controller.project import Project
 
 _SESSIONS = {"exec": "commands", "cp": "files", "port-forward": "ports"}
-_READS_FILE = {"apply", "restart", "start", "scale"}
-"""The subcommands that make the reconciler read the project's files.  The files are therefore
-uploaded to the controller host before these subcommands run.
-"""
-_INTERRUPTED = exit_codes.after_signal(signal.SIGINT)
 
 
 @contextmanager
@@ -87,59 +89,70 @@ def of_runs(words: list[str], runs: list[Controlled], options: Options, output: 
     """Forward the command line `words` to the remote host that manages `runs`, and return the exit
     code.
     """
-    run = runs[0]
-    verb = str(options.verb)
-    overrides = dict[str, Any]()
-    names = getattr(options, "names", [])
-    is_own = run.file == str(whereabouts()[1])
-    is_named = bool(options.run) or (verb != "cp" and any(map(run.is_called, names[:1])))
-    # Inside the run's project, the controller selects the run by itself, and its hints then need no
-    # `-r`.
-    if run.name and not (is_named or runs[1:] or run.names[1:] or is_own):
-        options.run = overrides["run"] = run.name
-    if verb in _SESSIONS or verb == "dashboard":
+    command = forwarded_command(runs, options)
+    run = command.run
+    if command.adds_name:
+        options.run = command.name
+    if command.verb in {*_SESSIONS, "dashboard"}:
         return _with_sessions(run, options, output)
-    project = None
-    paths = dict[str, str | list[str]]()
-
-    name = options.run or (names[0] if is_named else None)
-    arguments = names[1:] if is_named and not options.run else names
-    files = arguments if verb == "apply" else []
-    if files:
-        overrides["run"], paths["names"] = name, [*map(full_name, files)]
-    if files or (verb in _READS_FILE and run.file):
-        project = _to_change((files or [run.file])[0], run, options)
+    request = command.request(words)
+    file = command.file_to_load
+    project = None if file is None else _to_change(file, run, options)
     with _link_to(project.run if project else run, output) as link:
-        fetch_error = ""
-        if not run.saved_at and verb in {*_READS_FILE, "wait", "down", "fetch"}:
-            runs[0], fetch_error = _without_record(link, run, name, options)
-        if verb in _READS_FILE and run.file and not files:
-            file = requests.ask(link, requests.Ask(name), requests.Chosen).file
-            project = project if file == run.file else _applied_since(file, run, options)
-        if project is not None:
-            from cluster_reconciler.actors.ssh_controller import mirror
-
-            mirror.hold(link, project, output.inform_escaped)
-            mirror.upload(link, project)
-            runs = [project.run, *runs[1:]]
-            if run.is_open:
-                with _recording():
-                    project.run.save()
-        for record in runs if verb in {*_READS_FILE, "cancel", "wait", "down"} else ():
-            _hand_over(link, record)
-        if verb == "fetch":
-            return _download_outputs(link, runs, options, output, lacks=fetch_error)
-        if verb in {"status", "events"} and not options.json:
-            home = "; `fetch` brings home the outputs that are named here"
-            output.inform_escaped(
-                f"on the controller {run.host}{home * bool(run.is_open and run.outputs)}"
-            )
-        followed = runs if verb == "wait" else []
-        code = _forward_following(link, requests.Verb(words, overrides, paths), followed, output)
-        has_new_records = verb in {"cancel", "start"} and run.saved_at and not (code or run.is_open)
-        if has_new_records or (verb in {"wait", "down"} and code != _INTERRUPTED):
-            code = _download_outputs(link, runs, options, output, code, lacks=fetch_error)
+        records, fetch_error = _prepare_controller(link, command, project, options, output)
+        if command.verb == "fetch":
+            return _download_outputs(link, records, options, output, lacks=fetch_error)
+        if command.verb in {"status", "events"} and not options.json:
+            output.inform_escaped(_controller_note(run))
+        followed = records if command.verb == "wait" else []
+        code = _forward_following(link, request, followed, output)
+        if command.ends_with_download(code):
+            return _download_outputs(link, records, options, output, code, lacks=fetch_error)
         return code
+
+
+def _prepare_controller(
+    link: ControllerLink,
+    command: ForwardedCommand,
+    project: "Project | None",
+    options: Options,
+    output: Output,
+) -> tuple[list[Controlled], str]:
+    """Send the controller the files and secrets that `command` needs.
+
+    `project` was loaded from the command's `file_to_load`.  Return (records, problem): the
+    command's runs with their present settings, and why their outputs cannot be fetched, or "".
+    """
+    run = command.run
+    records = [*command.runs]
+    fetch_error = ""
+    if command.lacks_record:
+        records[0], fetch_error = _without_record(link, run, command.name, options)
+    if command.reads_own_file:
+        file = requests.ask(link, requests.Ask(command.name), requests.Chosen).file
+        if file != run.file:
+            project = _applied_since(file, run, options)
+    if project is not None:
+        from cluster_reconciler.actors.ssh_controller import mirror
+
+        mirror.hold(link, project, output.inform_escaped)
+        mirror.upload(link, project)
+        records[0] = project.run
+        if run.is_open:
+            with _recording():
+                project.run.save()
+    if command.needs_secrets:
+        for record in records:
+            _hand_over(link, record)
+    return records, fetch_error
+
+
+def _controller_note(run: Controlled) -> str:
+    """Return the line that tells the reader of `status` or `events` where the run is."""
+    place = f"on the controller {run.host}"
+    if run.is_open and run.outputs:
+        return f"{place}; `fetch` brings home the outputs that are named here"
+    return place
 
 
 def _forward_following(
@@ -154,7 +167,7 @@ def _forward_following(
     with logging_to(output), ExitStack() as stack:
         endings = [stack.enter_context(LiveDownload(link, run).following()) for run in runs]
         code = forward(link, verb, output)
-        for finish in endings if code != _INTERRUPTED else ():
+        for finish in endings if code != INTERRUPTED else ():
             finish()
         return code
 
@@ -193,7 +206,7 @@ def _without_record(
     kept = f"the outputs are kept on {run.host}"
     if chosen.file != run.file and options.verb != "apply":
         cause = f"run {chosen.name} was started as {chosen.file}"
-        if options.verb in _READS_FILE:
+        if options.verb in READS_FILE:
             raise RequestRefused(f"{cause}; repeat the command in that folder")
         return run, f"{cause}, so {kept}; `fetch` in that folder brings them home"
     try:
@@ -330,7 +343,7 @@ def _start(project: "Project", verb: requests.Verb, options: Options, output: Ou
             link, verb, [run] if starts and not options.detach else [], output
         )
         start_lock.close()
-        if not starts or code == _INTERRUPTED or (options.detach and look(link, run).is_up):
+        if not starts or code == INTERRUPTED or (options.detach and look(link, run).is_up):
             return code
         return _download_outputs(link, [run], options, output, code)
 
@@ -451,46 +464,43 @@ def ps(runs: list[Controlled], options: Options, output: Output) -> int:
     """
     from concurrent.futures import ThreadPoolExecutor
 
-    from cluster_reconciler.actors.cli.running import tables
-    from cluster_reconciler.actors.control.api.reports import RunInfo, RunList
+    from cluster_reconciler.actors.cli.controller.ps_listing import print_ps_listing
     from cluster_reconciler.actors.control.client.all_runs import list_runs
 
-    notes: list[str] = []
+    notes: list[str] = []  # They are in the order in which the controllers answer.
 
-    def runs_at(host: str) -> list[RunInfo]:
-        records = [run for run in runs if run.host == host and run.is_open]
-        try:
-            known = next((run for run in (*records, *runs) if run.host == host), Controlled(host))
-            with _link_to(known, output) as link:
-                host_runs = requests.ask(link, requests.Runs(options.all), list[RunInfo])
-        except ControlError as error:
-            if options.controller:
-                raise
-            notes.extend(str(error).split("\n"))
-            host_runs = [
-                RunInfo(r.name, r.name, "", "not answering", None, file=r.file) for r in records
-            ]
-        up = {info.name for info in host_runs if not info.ended_at}
-        for run in (run for run in records if up.isdisjoint(run.names)):
-            fetch = shlex.join(["fetch", "-r", run.name])
-            notes.append(f"run {run.name} has ended on {host}; `{fetch}` brings its outputs home")
-        names = {name for run in records for name in run.names}
-        shown = (info for info in host_runs if options.controller or info.name in names)
-        return [replace(info, other_host=info.other_host or host) for info in shown]
+    def rows_at(host: str) -> "list[RunInfo]":
+        found = _ask_for_runs(host, runs, options, output)
+        notes.extend(found.notes())
+        return found.all_rows() if options.controller else found.own_rows()
 
     hosts = [options.controller] if options.controller else {r.host for r in runs if r.is_open}
     with ThreadPoolExecutor(8) as threads:
-        runs_by_host = threads.map(runs_at, hosts)
+        remote = threads.map(rows_at, hosts)
         local = () if options.controller else list_runs(ended=options.all)
-        all_runs = [*local, *(info for infos in runs_by_host for info in infos)]
-    all_runs.sort(key=lambda run: (-run.ended_at.timestamp() if run.ended_at else -inf, run.name))
-    notes += (
-        tables.record_notes() if options.all and not (options.json or options.controller) else ()
-    )
-    table = tables.history_table if options.all else tables.runs_table
-    output.data(as_json(RunList(tuple(all_runs))) if options.json else table(all_runs))
-    output.inform_escaped(*notes, *(() if options.json else tables.run_notes(all_runs)))
+        rows = [*local, *chain.from_iterable(remote)]
+    print_ps_listing(rows, notes, options, output)
     return exit_codes.DONE
+
+
+def _ask_for_runs(
+    host: str, runs: list[Controlled], options: Options, output: Output
+) -> "ControllerRuns":
+    """Ask the controller `host` for its runs.  A failure is raised only if `-H` names that host."""
+    from cluster_reconciler.actors.cli.controller.ps_listing import ControllerRuns
+    from cluster_reconciler.actors.control.api.reports import RunInfo
+
+    records = [run for run in runs if run.host == host]
+    open_records = [run for run in records if run.is_open]
+    known = (open_records or records or [Controlled(host)])[0]
+    try:
+        with _link_to(known, output) as link:
+            listed = requests.ask(link, requests.Runs(options.all), list[RunInfo])
+    except ControlError as error:
+        if options.controller:
+            raise
+        return ControllerRuns(host, open_records, error)
+    return ControllerRuns(host, open_records, listed)
 
 
 def forget(runs: list[Controlled], options: Options, output: Output) -> int:
