@@ -109,58 +109,92 @@ def _shape(options: Options, name: str, here: Path) -> dict[str, Any]:
     Paths are made absolute, because the file is stored outside the user's directory.
     """
     words = options.command[1:] if options.command[:1] == ["--"] else options.command
+    _refuse_unusable(options, words)
+    hosts = [*options.hosts]  # An entry may be a list in Slurm's notation: a,b[1-4,7].
+    folder_key = "copy" if options.copy or hosts else "workdir"
+    keys = {
+        **_tasks(options, words),
+        folder_key: str(here / (options.copy or "")),
+        **_scheduling_keys(options),
+        **_preparation_keys(options, here),
+        **_result_keys(options, here),
+        "env": _variables(options),
+        "provider": "hosts" if hosts else None,
+    }
+    shape: dict[str, Any] = {"name": name}
+    if options.detach:  # The user has no file in which to let detached jobs finish unattended.
+        shape["unattended"] = FINISH
+    shape["notify"] = [_notify_target(target, here) for target in options.notify]
+    shape["providers"] = {"hosts": {"kind": "ssh", "hosts": hosts}} if hosts else {}
+    shape["groups"] = {GROUP: {key: value for key, value in keys.items() if value is not None}}
+    return shape
+
+
+def _refuse_unusable(options: Options, words: list[str]) -> None:
+    """Raise RequestRefused if there is nothing to run, or if an option could have no effect."""
     if not words:
         raise RequestRefused("a command is missing, as in `run -n 4 -- python train.py`")
     if options.count < 1:
         raise RequestRefused("-n: expected at least 1 node")
-    fetches = options.outputs or options.checkpoints or options.summary_file
-    every = options.checkpoint_every
-    if every is not None and not options.checkpoints:
+    if options.checkpoint_every is not None and not options.checkpoints:
         raise RequestRefused("--checkpoint-every: there is nothing to copy; add --checkpoints PATH")
-    if options.outputs_to is not None and not fetches:
+    if options.outputs_to is not None and not _fetches_files(options):
         raise RequestRefused("--outputs-to: there is nothing to fetch; add --outputs PATH")
     if options.inherit_env and options.hosts:
         raise RequestRefused("--inherit-env is for this machine; with --hosts, use -e or --secret")
-    outputs_to = here / os.path.expanduser(options.outputs_to or OUTPUTS_TO)
-    hosts = [*options.hosts]  # An entry may be a list in Slurm's notation: a,b[1-4,7].
-    limit = options.time_limit
-    keys = {
-        **_tasks(options, words),
-        "copy" if options.copy or hosts else "workdir": str(here / (options.copy or "")),
+
+
+def _fetches_files(options: Options) -> bool:
+    return bool(options.outputs or options.checkpoints or options.summary_file)
+
+
+def _scheduling_keys(options: Options) -> dict[str, object]:
+    """Return the group's keys that say when, how long and on what its tasks run.  None is unset."""
+    return {
         "restart": "on-failure" if options.retries else "never",
         "retries": options.retries or None,
         "together": options.together or None,
         "parallel": options.parallel,
         "reuse": options.reuse or None,
-        "idle_timeout": _exactly(options.idle_timeout) if options.idle_timeout else None,
-        "time_limit": None if limit is None else _exactly(limit),
+        "idle_timeout": _exactly(options.idle_timeout or None),
+        "time_limit": _exactly(options.time_limit),
         "gpu": options.gpu,
         "ignore_gpu_use": options.ignore_gpu_use or None,
+    }
+
+
+def _preparation_keys(options: Options, here: Path) -> dict[str, object]:
+    """Return the group's keys that say what a task gets before it starts.  None is unset."""
+    env_files = [str(here / os.path.expanduser(file)) for file in options.env_file]
+    return {
         "setup": options.setup,
-        "setup_time": None if options.setup_time is None else _exactly(options.setup_time),
+        "setup_time": _exactly(options.setup_time),
         "inputs": _inputs(options.inputs, here) or None,
-        "env_file": [str(here / os.path.expanduser(file)) for file in options.env_file] or None,
+        "env_file": env_files or None,
         "inherit_env": options.inherit_env or None,
+    }
+
+
+def _result_keys(options: Options, here: Path) -> dict[str, object]:
+    """Return the group's keys that say what is kept of a task, and where.  None is unset."""
+    outputs_to = here / os.path.expanduser(options.outputs_to or OUTPUTS_TO)
+    return {
         "outputs": options.outputs or None,
         "checkpoints": options.checkpoints or None,
-        "checkpoint_every": None if every is None else _exactly(every),
+        "checkpoint_every": _exactly(options.checkpoint_every),
         "summary": options.summary_file,
         "scalars": _scalars(options.scalars) or None,
-        "outputs_to": str(outputs_to) if fetches else None,
-        "env": _variables(options),
-        "provider": "hosts" if hosts else None,
+        "outputs_to": str(outputs_to) if _fetches_files(options) else None,
     }
-    group = {key: value for key, value in keys.items() if value is not None}
-    providers = {"hosts": {"kind": "ssh", "hosts": hosts}} if hosts else {}
-    notify = [
-        full_reference(str(here / GROUP), target)
-        if is_webhook(target)
-        else target.strip() and in_folder(here) + target
-        for target in options.notify
-    ]
-    # Detached jobs always finish unattended, since the user has no file to set that in.
-    top = {"name": name, "unattended": FINISH} if options.detach else {"name": name}
-    return {**top, "notify": notify, "providers": providers, "groups": {GROUP: group}}
+
+
+def _notify_target(target: str, here: Path) -> str:
+    """Rewrite a `--notify` target so that it still refers to the directory `here`."""
+    if is_webhook(target):
+        return full_reference(str(here / GROUP), target)
+    if not target.strip():  # It stays empty, so that loading the file reports it.
+        return ""
+    return in_folder(here) + target
 
 
 def _on_provider(shape: dict[str, Any], provider: str, options: Options) -> dict[str, Any]:
@@ -231,8 +265,10 @@ def _probable_mistakes(options: Options) -> Iterator[str]:
         yield f"warning: --outputs-to: {warning}"
 
 
-def _exactly(span: timedelta) -> str:
-    """Format a duration in seconds, without rounding or an exponent."""
+def _exactly(span: timedelta | None) -> str | None:
+    """Format a duration in seconds, without rounding or an exponent.  None stays None."""
+    if span is None:
+        return None
     return f"{span.total_seconds():f}".rstrip("0").removesuffix(".") + "s"
 
 
