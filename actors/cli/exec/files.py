@@ -3,7 +3,7 @@
 import os
 import shlex
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from time import monotonic
@@ -37,6 +37,22 @@ class _CopyPath(NamedTuple):
     path: str
 
 
+class _CopyOrder(NamedTuple):
+    """The arguments of `cp`.  Either all sources or the target are in nodes."""
+
+    sources: list[_CopyPath]
+    target: _CopyPath
+
+    @property
+    def is_upload(self) -> bool:
+        return bool(self.target.name)
+
+    @property
+    def has_pattern_in_node(self) -> bool:
+        """Return whether a source in a node looks like a pattern, which no shell has expanded."""
+        return not self.is_upload and any({*"*?["} & {*source.path} for source in self.sources)
+
+
 def _parse_path(word: str) -> _CopyPath:
     """Parse NODE:PATH or a local path.  As in scp, a colon counts only before the first slash."""
     name, colon, path = word.partition(":")
@@ -48,46 +64,78 @@ def _parse_path(word: str) -> _CopyPath:
 def cp(options: Options, output: Output) -> int:
     """Copy files to or from nodes.  If one copy fails, carry out the others and return 1."""
     try:
-        sources, target = _parse_paths(options.names)
+        order = _parse_paths(options.names)
     except RequestRefused as refused:
         raise RequestRefused(f"{refused}{_run_advice(options.names)}") from None
     sessions = exec_sessions_of(options.run, options.timeout)
+    paths = (*order.sources, order.target)
     try:
-        groups = {name: sessions.members(name) for name, _ in (*sources, target) if name}
+        groups = {name: sessions.members(name) for name, _ in paths if name}
     except RequestRefused as refused:
         raise RequestRefused(f"{refused}{_colon_advice(options.names)}") from None
     idle = {node: state for group in groups.values() for node, state in group.idle.items()}
     print_skipped_nodes(idle, options, output)
-    if sources[1:] and (target.name or all(groups[n].nodes == (n,) for n, _ in sources)):
-        # It must be a folder, or each source would replace the one before.
-        target = target._replace(path=os.path.join(target.path, "."))
-    results: list[CopyResult] = []
-    with _progress_line(options, output) as sizes:
-        for source in sources:
-            work = partial(_copy, sessions, source, target, sizes)
-            nodes = groups[source.name or target.name].nodes
-            results += sessions.copy_each(nodes, work, options.parallel or PARALLEL)
+    nodes = {name: group.nodes for name, group in groups.items()}
+    results = _copy_all(sessions, order, nodes, options, output)
     code = LEFT_OR_DIED if any(result.error for result in results) else DONE
-    for error in dict.fromkeys(result.error for result in results if result.error):
-        output.inform_lines(error)
-    if code != DONE and not target.name and any({*"*?["} & {*path} for _, path in sources):
-        output.inform_lines("a path in a node is no pattern; name each file, or copy their folder")
-    if options.json:
-        output.data(as_json(CopyReport(tuple(results), code, idle)))
-    elif (done := [result for result in results if not result.error]) and not options.quiet:
-        files = sum(copy.files for copy in done)
-        size = sum(copy.size for copy in done)
-        way = "to" if target.name else "from"
-        names = [*dict.fromkeys(copy.node for copy in done)]
-        unchanged = sum(copy.unchanged for copy in done)
-        same = f" ({unchanged} unchanged)" if unchanged else ""
-        output.inform_lines(
-            f"copied {counted(files, 'file')}, {_amount(size)}, {way} {listed(names)}{same}"
-        )
+    _print_report(CopyReport(tuple(results), code, idle), order, options, output)
     return code
 
 
-def _parse_paths(words: Sequence[str]) -> tuple[list[_CopyPath], _CopyPath]:
+def _copy_all(
+    sessions: ClientSessions,
+    order: _CopyOrder,
+    nodes: Mapping[str, tuple[str, ...]],
+    options: Options,
+    output: Output,
+) -> list[CopyResult]:
+    """Copy one source after the other.  `nodes` has the nodes that each name stands for."""
+    target = _target_of(order, nodes)
+    results: list[CopyResult] = []
+    with _progress_line(options, output) as sizes:
+        for source in order.sources:
+            work = partial(_copy, sessions, source, target, sizes)
+            members = nodes[source.name or target.name]
+            results += sessions.copy_each(members, work, options.parallel or PARALLEL)
+    return results
+
+
+def _target_of(order: _CopyOrder, nodes: Mapping[str, tuple[str, ...]]) -> _CopyPath:
+    """Return the target, marked as a folder if each source would else replace the one before."""
+    sources, target = order
+    if len(sources) == 1:
+        return target
+    if not order.is_upload and any(nodes[name] != (name,) for name, _ in sources):
+        return target  # A download from a group makes a folder for each node in it.
+    return target._replace(path=os.path.join(target.path, "."))
+
+
+def _print_report(report: CopyReport, order: _CopyOrder, options: Options, output: Output) -> None:
+    """Print each distinct error, and then what was copied."""
+    errors = dict.fromkeys(copy.error for copy in report.results if copy.error)
+    for error in errors:
+        output.inform_lines(error)
+    if errors and order.has_pattern_in_node:
+        output.inform_lines("a path in a node is no pattern; name each file, or copy their folder")
+    done = [copy for copy in report.results if not copy.error]
+    if options.json:
+        output.data(as_json(report))
+    elif done and not options.quiet:
+        output.inform_lines(_copied_text(done, order))
+
+
+def _copied_text(done: Sequence[CopyResult], order: _CopyOrder) -> str:
+    """Sum up the successful copies, as in "copied 3 files, 1.2 MB, to worker-0"."""
+    files = sum(copy.files for copy in done)
+    size = sum(copy.size for copy in done)
+    unchanged = sum(copy.unchanged for copy in done)
+    names = [*dict.fromkeys(copy.node for copy in done)]
+    way = "to" if order.is_upload else "from"
+    text = f"copied {counted(files, 'file')}, {_amount(size)}, {way} {listed(names)}"
+    return f"{text} ({unchanged} unchanged)" if unchanged else text
+
+
+def _parse_paths(words: Sequence[str]) -> _CopyOrder:
     """Parse and check the sources and the target of `cp`.  Raises RequestRefused."""
     if len(words) < 2 or not all(words):
         raise RequestRefused("a source or the target is missing; `cp --help` has an example")
@@ -101,7 +149,7 @@ def _parse_paths(words: Sequence[str]) -> tuple[list[_CopyPath], _CopyPath]:
         )
     for source in sources if target.name else ():
         refuse_missing(source.path)
-    return sources, target
+    return _CopyOrder(sources, target)
 
 
 def _run_advice(words: Sequence[str]) -> str:
