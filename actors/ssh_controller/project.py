@@ -8,7 +8,7 @@ credential files of accounts are mirrored.
 import os
 import re
 import stat
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from glob import escape
 from importlib.machinery import PathFinder
@@ -135,72 +135,144 @@ def _add_note(lister: Lister, path: str, content: bytes, scratch: str) -> None:
     lister.add(path, full, os.stat(full))
 
 
+class _ShapeTexts(Struct, frozen=True):
+    """The texts of a shape file as they were written, which say on which machine a path is."""
+
+    file: str
+    texts: list[str]
+    is_written_by_user: bool
+    """Whether the user has written the file.  In one that `run` has made, all paths are local."""
+    on_controller: frozenset[str]
+    """The full forms of the paths that refer to the controller."""
+
+    def is_on_controller(self, path: str) -> bool:
+        return _full(self.file, path) in self.on_controller
+
+    def on_laptop(self, paths: Iterable[str]) -> frozenset[str]:
+        """Return the full forms of those `paths` that refer to this machine.  "" is no path."""
+        return frozenset(_full(self.file, path) for path in paths if path) - self.on_controller
+
+    def variables(self) -> set[str]:
+        """Return the names of the environment variables that the file refers to."""
+        references = (text for text in self.texts if is_read(text))
+        return {text.partition(":")[2] for text in references if not text.startswith("file:")}
+
+    def secret_files(self, env_files: Iterable[str]) -> dict[str, str]:
+        """Return the files of `file:` references and `env_files`, as `Controlled` records them."""
+        references = (text for text in self.texts if text.startswith("file:") and is_read(text))
+        referred = [text.removeprefix("file:") for text in references]
+        written = [*referred, *self.texts] if self.is_written_by_user else referred
+        spellings = {_full(self.file, path): path for path in written if is_rooted(path)}
+        paths = {*(_full(self.file, path) for path in referred), *env_files}
+        return {path: spellings.get(path, "") for path in paths}
+
+
+def _read_texts(file: str, *, is_written_by_user: bool) -> _ShapeTexts:
+    tree = read_document(file).tree
+    on_controller = set[str]()
+    if is_written_by_user:
+        for _, text in paths_of_controller(tree):
+            # For a mount, the host's path is the part before the colon.
+            on_controller |= {_full(file, text), _full(file, text.partition(":")[0])}
+    texts = [text for _, text in texts_in(tree)]
+    return _ShapeTexts(file, texts, is_written_by_user, frozenset(on_controller))
+
+
+def _full(file: str, path: str) -> str:
+    return os.path.normpath(full_path(file, path))
+
+
+class _UploadNeeds(Struct):
+    """Collects what the parts of a shape need on the controller.
+
+    The paths are not yet sorted out: one may refer to the controller, or be "" for an unset key.
+    """
+
+    written: _ShapeTexts
+    host: str
+    code: set[str] = set()
+    data: set[str] = set()
+    outputs: set[str] = set()
+    env_files: set[str] = set()
+    extras: set[str] = set()
+    plug_ins: set[str] = set()
+    clouds: set[str] = set()
+
+    def add_group(self, group: RunNodeGroupSpec) -> None:
+        """Add the group's files and libraries.  Raises RequestRefused."""
+        self.code.add(group.shape.options.get("copy", ""))
+        self.data |= _mounted_paths(group, self.host, self.written.is_on_controller)
+        self.env_files.update(group.boot.env_file)
+        if lifecycle := group.boot.lifecycle:
+            self.data.update(lifecycle.inputs.values())
+            self.outputs.add(lifecycle.outputs_to)
+            if may_name_events(lifecycle.summary):
+                self.extras.add("tensorboard")
+
+    def add_provider(self, name: str, entry: ProviderEntry) -> None:
+        """Add the provider's files and libraries.  Raises RequestRefused."""
+        self.data.add(entry.settings.get("ssh_config", ""))
+        self.extras |= kinds.kind_of(entry.kind).extras.keys() - {"ssh"}
+        _refuse_local_accounts(name, entry, self.host, self.written.is_on_controller)
+        if entry.kind in {"vast", "ec2"}:
+            self.clouds.add(entry.kind)
+        if entry.kind not in kinds.BUILT_IN:
+            self._add_plug_in(entry.kind.removeprefix(kinds.PLUG_IN))
+
+    def _add_plug_in(self, kind: str) -> None:
+        """Add the plug-in as code if it is beside the shape file, and else as a library."""
+        reference = kind if ":" in kind else installed().get(kind, kind)
+        module = re.split("[.:]", reference)[0]
+        folder = os.path.dirname(self.written.file)
+        self.extras |= {"docker", "vast", "ec2"}  # It may use their libraries without saying so.
+        if PathFinder.find_spec(module, [folder]):
+            self.code.add(folder)
+        else:
+            self.plug_ins.add(module)
+
+
 def project_of(loaded: LoadedShape, files: tuple[str, ...], run: Controlled) -> Project:
     """Work out which files, secrets and libraries to upload so that a remote host can run `loaded`.
     `files` are those read while loading that shape.  In a user-written shape file, an absolute path
     to code or data refers to the remote host.  Raises RequestRefused.
     """
-    file = full_name(loaded.file)
-    tree = read_document(file).tree
-    texts = [text for _, text in texts_in(tree)]
-
-    def full(path: str) -> str:
-        return os.path.normpath(full_path(file, path))
-
-    referred = [text[5:] for text in texts if text[:5] == "file:" and is_read(text)]
-    written = {full(path): path for path in referred + texts * bool(run.file) if is_rooted(path)}
-    rooted = [text for _, text in paths_of_controller(tree) if run.file]
-    # For a mount, the host's path is the part before the colon.
-    of_host = {full(path) for text in rooted for path in (text, text.partition(":")[0])}
-    code = {run.directory} if _runs_a_command(loaded) and not run.file else set()
-    data = {*files}
-    secret_files = {*map(full, referred)}
-    outputs, plug_ins = set[str](), set[str]()
-    extras = {*run.extras}
+    written = _read_texts(full_name(loaded.file), is_written_by_user=bool(run.file))
+    needs = _UploadNeeds(written, run.host, data={*files})
     for group in loaded.shape.on_each_provider():
-        code.add(group.shape.options.get("copy", ""))
-        data |= _mounted_paths(group, run.host, lambda path: full(path) in of_host)
-        secret_files |= {*group.boot.env_file}
-        if lifecycle := group.boot.lifecycle:
-            data |= {*lifecycle.inputs.values()}
-            outputs.add(lifecycle.outputs_to)
-            extras |= {"tensorboard"} if may_name_events(lifecycle.summary) else set()
+        needs.add_group(group)
     for name, entry in loaded.providers.items():
-        data.add(entry.settings.get("ssh_config", ""))
-        extras |= kinds.kind_of(entry.kind).extras.keys() - {"ssh"}
-        _refuse_local_accounts(name, entry, run.host, lambda path: full(path) in of_host)
-        if entry.kind not in kinds.BUILT_IN:
-            kind = entry.kind.removeprefix(kinds.PLUG_IN)
-            module = re.split("[.:]", kind if ":" in kind else installed().get(kind, kind))[0]
-            extras |= {"docker", "vast", "ec2"}  # It may use their libraries without saying so.
-            if PathFinder.find_spec(module, [os.path.dirname(file)]):
-                code.add(os.path.dirname(file))
-            else:
-                plug_ins.add(module)
-    if run.file:
-        data.add(file)
-        code |= {os.path.dirname(file)} if _runs_a_command(loaded) else set()
+        needs.add_provider(name, entry)
+    if written.is_written_by_user:
+        needs.data.add(written.file)
+    if _runs_a_command(loaded):  # The `notify` command may use any file in its folder.
+        folder = os.path.dirname(written.file) if written.is_written_by_user else run.directory
+        needs.code.add(folder)
     accounts = {os.path.expanduser(f"~/{name}") for name in _ACCOUNTS} | {str(default_state_dir())}
-    variables = {text.partition(":")[2] for text in texts if is_read(text) and text[:5] != "file:"}
-    clouds = {entry.kind for entry in loaded.providers.values()} & {"vast", "ec2"}
+    return Project(
+        _updated_record(run, loaded, needs),
+        code=written.on_laptop(needs.code),
+        data=written.on_laptop(needs.data),
+        accounts=frozenset(accounts),
+        packages=_packages_of(loaded),
+    )
 
-    def ours(paths: set[str]) -> frozenset[str]:
-        return frozenset({full(path) for path in paths if path} - of_host)
 
-    needs = msgspec.structs.replace(
+def _updated_record(run: Controlled, loaded: LoadedShape, needs: _UploadNeeds) -> Controlled:
+    """Return the record `run`, extended by what later subcommands must know of `loaded`."""
+    written = needs.written
+    return msgspec.structs.replace(
         run,
         names=_joined([loaded.name or str(loaded.shape.run_id)], run.names),
         run_ids=tuple({loaded.shape.run_id, *run.run_ids}),
-        outputs=_joined(sorted(ours(outputs)), run.outputs),
-        applied=_joined([file] if run.file else [], run.applied),
-        variables=_joined(sorted(variables), run.variables),
-        secret_files=run.secret_files | {path: written.get(path, "") for path in secret_files},
-        extras=tuple(sorted(extras)),
+        outputs=_joined(sorted(written.on_laptop(needs.outputs)), run.outputs),
+        applied=_joined([written.file] if written.is_written_by_user else [], run.applied),
+        variables=_joined(sorted(written.variables()), run.variables),
+        secret_files=run.secret_files | written.secret_files(needs.env_files),
+        extras=tuple(sorted({*needs.extras, *run.extras})),
         default_provider=loaded.default_provider,
-        plug_ins=tuple(sorted({*plug_ins, *run.plug_ins})),
-        clouds=_joined(sorted(clouds), run.clouds),
+        plug_ins=tuple(sorted({*needs.plug_ins, *run.plug_ins})),
+        clouds=_joined(sorted(needs.clouds), run.clouds),
     )
-    return Project(needs, ours(code), ours(data), frozenset(accounts), _packages_of(loaded))
 
 
 def _packages_of(loaded: LoadedShape) -> frozenset[tuple[str, str]]:
