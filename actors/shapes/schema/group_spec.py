@@ -28,7 +28,7 @@ from cluster_reconciler.executors.kinds.paths import (
 from cluster_reconciler.executors.providers.common.options import ENABLE, ignored
 from cluster_reconciler.messages import Lifecycle, ProviderMount, RunNodeGroupSpec
 from cluster_reconciler.messages.boot import signal_name
-from cluster_reconciler.messages.lifecycle import tidy_name
+from cluster_reconciler.messages.lifecycle import RestartOn, tidy_name
 from cluster_reconciler.messages.spec_changes import COPY
 
 OPTIONS = "shape.options."
@@ -193,31 +193,57 @@ def lifecycle_of(file: str, group: GroupTable) -> Lifecycle | None:
     given = {name: value for name, value in group.short.items() if name in LIFECYCLE_KEYS}
     long = group.boot.lifecycle
     stays = given.get("restart_on", group.kind_restarts_on) == "same-machine"
-    if not (given or long or group.after or stays):
+    always_has_one = bool(long or group.after or stays)
+    if not (given or always_has_one):
         return None
-    lifecycle = replace(long or Lifecycle(), **{k: v for k, v in given.items() if v not in EMPTY})
-    lifecycle = replace(lifecycle, install=tuple(filter(None, map(str.strip, lifecycle.install))))
-    if more := [glob for glob in lifecycle.checkpoints if glob not in lifecycle.outputs]:
-        lifecycle = replace(lifecycle, outputs=(*lifecycle.outputs, *more))
-    if lifecycle.summary and lifecycle.summary not in lifecycle.outputs:
-        lifecycle = replace(lifecycle, outputs=(*lifecycle.outputs, lifecycle.summary))
-    keeps_restart_on = long or "restart_on" in given or group.option("workdir", {})
-    if (
-        lifecycle.together and lifecycle.checkpoints and not keeps_restart_on
-    ):  # See `shares_checkpoints`.
-        lifecycle = replace(lifecycle, restart_on="new-machine")
-    has_steps = (
-        lifecycle.setup
+    written = replace(long or Lifecycle(), **{k: v for k, v in given.items() if v not in EMPTY})
+    lifecycle = replace(
+        written,
+        install=tuple(filter(None, map(str.strip, written.install))),
+        outputs=_outputs_to_fetch(written),
+        restart_on=_restart_on(group, written),
+    )
+    if always_has_one or not _is_plain_service(lifecycle):
+        return _with_local_paths(file, group, lifecycle)
+    return None
+
+
+def _outputs_to_fetch(written: Lifecycle) -> tuple[str, ...]:
+    """Return `outputs`, followed by the `checkpoints` and the `summary` that it does not list."""
+    unlisted = (glob for glob in written.checkpoints if glob not in written.outputs)
+    outputs = (*written.outputs, *unlisted)
+    if written.summary and written.summary not in outputs:
+        return (*outputs, written.summary)
+    return outputs
+
+
+def _restart_on(group: GroupTable, written: Lifecycle) -> RestartOn:
+    """Return where the group restarts.  A gang with checkpoints defaults to new machines."""
+    if group.boot.lifecycle or "restart_on" in group.short or group.option("workdir", {}):
+        return written.restart_on
+    if written.together and written.checkpoints:
+        return "new-machine"  # See `shares_checkpoints`.
+    return written.restart_on
+
+
+def _is_plain_service(lifecycle: Lifecycle) -> bool:
+    """Return whether the settings ask for nothing but a command that is kept running."""
+    return not (
+        lifecycle.is_job
+        or lifecycle.setup
         or lifecycle.requirements
         or lifecycle.install
         or lifecycle.time_limit
         or lifecycle.together
+        or lifecycle.inputs
         or lifecycle.outputs
         or lifecycle.row_files
-        or group.after
+        or lifecycle.reuse
     )
-    if not (long or stays or lifecycle.is_job or has_steps or lifecycle.inputs or lifecycle.reuse):
-        return None
+
+
+def _with_local_paths(file: str, group: GroupTable, lifecycle: Lifecycle) -> Lifecycle:
+    """Fill in the settings that name files on this machine, as absolute paths."""
     folder = os.path.normpath(full_path(file, lifecycle.outputs_to or OUTPUTS_TO))
 
     def resolved(inputs: dict[str, str]) -> dict[str, str]:
