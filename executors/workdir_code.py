@@ -186,62 +186,123 @@ def gaps_of(
     jobs began: in the folder, in the rest of its repository, or in a linked or named folder.
     """
     real = os.path.realpath(folder)
-    is_left_out = _matcher(real, left_out)
-    is_environment = lru_cache(None)(lambda top: _is_environment(os.path.join(real, top)))
+    finder = _GapFinder(real, listing, left_out, times)
+    gaps = finder.large_files() | finder.linked_or_named_folders(arguments)
+    try:
+        files = _git_files(real)
+    except OSError:
+        return CodeGaps(_printable(gaps), lacks_git=True)
+    gaps.update(filter(finder.is_gap, files.outside))
+    if not _tracked(real, ()):
+        return CodeGaps(_printable(gaps), lacks_git=True)
+    gaps.update(filter(finder.is_untracked_gap, files.untracked))
+    gaps.update(filter(finder.is_ignored_gap, files.ignored))
+    return CodeGaps(_printable(gaps | _unlisted_submodules(real, listing)))
 
-    def counts(path: str) -> bool:
-        if path in listing or os.path.normpath(f"{real}/{path}") in fingerprints.shape_files:
+
+class _GitFiles(NamedTuple):
+    """The paths that Git knows besides the tracked files of a folder, relative to that folder."""
+
+    outside: Sequence[str] = ()
+    """The rest of the repository, tracked or not, without what Git ignores there."""
+    untracked: Sequence[str] = ()
+    ignored: Sequence[str] = ()
+
+
+def _git_files(folder: str) -> _GitFiles:
+    """Ask Git for its paths.  There are none without a repository that tracks some file."""
+    if not _is_in_git(folder):
+        return _GitFiles()
+    tracked = _git_paths(folder, "ls-files", "-z", "--cached", ":/")
+    if not tracked:
+        return _GitFiles()
+    list_others = "ls-files", "-z", "--others", "--exclude-standard"
+    others = _git_paths(folder, *list_others, ":/")
+    return _GitFiles(
+        outside=[path for path in (*tracked, *others) if path.startswith("../")],
+        untracked=[path for path in others if not path.startswith("../")],
+        ignored=_git_paths(folder, *list_others, "--ignored", "--directory"),
+    )
+
+
+class _GapFinder:
+    """Decides which paths `gaps_of` names.  They are relative to `real`, the folder's real path."""
+
+    def __init__(
+        self, real: str, listing: Listing, left_out: Sequence[str], times: JobTimes
+    ) -> None:
+        self._real = real
+        self._listing = listing
+        self._times = times
+        self._is_left_out = _matcher(real, left_out)
+        self._is_environment = lru_cache(None)(lambda top: _is_environment(os.path.join(real, top)))
+
+    def large_files(self) -> set[str]:
+        """Return the listed files that were too large to hash, unless a job may have made them."""
+        return {
+            path
+            for path, digest in self._listing.items()
+            if digest.startswith(_BY_SIZE)
+            if not self._times.may_have_written(os.path.join(self._real, path))
+        }
+
+    def linked_or_named_folders(self, arguments: Iterable[str]) -> set[str]:
+        """Return the arguments and listed links that lead to a folder elsewhere with a gap."""
+        links = (path for path, digest in self._listing.items() if digest.startswith("-> "))
+        return {f"{path}/" for path in (*arguments, *links) if self._leads_to_gap(path)}
+
+    def _leads_to_gap(self, path: str) -> bool:
+        target = os.path.realpath(os.path.join(self._real, path))
+        is_apart = os.path.commonpath([self._real, target]) not in {self._real, target}
+        if is_apart and os.path.isdir(target):
+            return self.is_gap(os.path.relpath(target, self._real))
+        return False
+
+    def is_untracked_gap(self, path: str) -> bool:
+        """Return whether to name a path in the folder that Git neither tracks nor ignores."""
+        full_path = f"{self._real}/{path}"
+        # JSON holds results as often as settings.
+        is_settings = path.endswith(".json") and not self._times.may_have_written(full_path)
+        if is_settings and self._counts(path):
+            return True
+        # Git names a nested repository as a folder, and a submodule's files not at all.
+        return self.is_gap(path, (*_SOURCE_SUFFIXES, *_SETTINGS_SUFFIXES, "/"))
+
+    def is_ignored_gap(self, path: str) -> bool:
+        """Return whether to name a path in the folder that Git ignores."""
+        # Settings that Git ignores are mostly those that a job has saved beside its results.
+        return self.is_gap(path, _SOURCE_SUFFIXES)
+
+    def is_gap(self, path: str, suffixes: tuple[str, ...] = ()) -> bool:
+        """Return whether to name the file or folder.  With one of `suffixes`, it needs no edit."""
+        # Most of what lies outside belongs to other experiments.
+        if path.endswith(suffixes) and not path.startswith("../"):
+            return self._counts(path)
+        full_path = f"{self._real}/{path}"
+        if os.path.isdir(full_path):
+            return self._holds_gap(path.removesuffix("/") + "/")
+        return self._times.is_edited(full_path) and self._counts(path)
+
+    def _holds_gap(self, top: str) -> bool:
+        paths = [*islice(_files_below(self._real, top, self._counts), IGNORED_MAX + 1)]
+        if len(paths) > IGNORED_MAX:
+            return True
+        # Links may loop.
+        files = (path for path in paths if not os.path.isdir(f"{self._real}/{path}"))
+        return any(self.is_gap(file, _SOURCE_SUFFIXES) for file in files)
+
+    def _counts(self, path: str) -> bool:
+        """Return whether the path may be the user's code, and nothing else checks it."""
+        if path in self._listing:
+            return False
+        if os.path.normpath(f"{self._real}/{path}") in fingerprints.shape_files:
             return False
         if is_of_an_editor(path, is_code=True):
             return False
-        path = path.removesuffix("/")
-        return not (is_left_out(path) or any(map(is_environment, (*above(path), path))))
-
-    def is_gap(path: str, suffixes: tuple[str, ...] = ()) -> bool:
-        """Return whether to name the file or folder.  With one of `suffixes`, it needs no edit."""
-        if path.startswith("../"):
-            suffixes = ()  # Most of what lies outside belongs to other experiments.
-        full_path = f"{real}/{path}"
-        if path.endswith(suffixes):
-            return counts(path)
-        if not os.path.isdir(full_path):
-            return times.is_edited(full_path) and counts(path)
-        top = path.removesuffix("/") + "/"
-        paths = [*islice(_files_below(real, top, counts), IGNORED_MAX + 1)]
-        if len(paths) > IGNORED_MAX:
-            return True
-        files = (file for file in paths if not os.path.isdir(f"{real}/{file}"))  # Links may loop.
-        return any(is_gap(file, _SOURCE_SUFFIXES) for file in files)
-
-    large = (path for path, digest in listing.items() if digest.startswith(_BY_SIZE))
-    unread = {path for path in large if not times.may_have_written(os.path.join(real, path))}
-    links = (path for path, digest in listing.items() if digest.startswith("-> "))
-    for path in (*arguments, *links):
-        target = os.path.realpath(os.path.join(real, path))
-        is_apart = os.path.commonpath([real, target]) not in {real, target}
-        if is_apart and os.path.isdir(target) and is_gap(os.path.relpath(target, real)):
-            unread.add(f"{path}/")
-    try:
-        in_git = _git_paths(real, "ls-files", "-z", "--cached", ":/") if _is_in_git(real) else []
-        untracked = "ls-files", "-z", "--others", "--exclude-standard"
-        others = _git_paths(real, *untracked, ":/") if in_git else []
-        ignored = _git_paths(real, *untracked, "--ignored", "--directory") if in_git else []
-    except OSError:
-        return CodeGaps(_printable(unread), lacks_git=True)
-    outside = (path for path in (*in_git, *others) if path.startswith("../"))
-    unread.update(path for path in outside if is_gap(path))
-    if not _tracked(real, ()):
-        return CodeGaps(_printable(unread), lacks_git=True)
-    for path in (path for path in others if not path.startswith("../")):
-        # JSON holds results as often as settings.
-        is_settings = path.endswith(".json") and not times.may_have_written(f"{real}/{path}")
-        # Git names a nested repository as a folder, and a submodule's files not at all.
-        suffixes = (*_SOURCE_SUFFIXES, *_SETTINGS_SUFFIXES, "/")
-        if (is_settings and counts(path)) or is_gap(path, suffixes):
-            unread.add(path)
-    # Settings that Git ignores are mostly those that a job has saved beside its results.
-    unread.update(path for path in ignored if is_gap(path, _SOURCE_SUFFIXES))
-    return CodeGaps(_printable(unread | _unlisted_submodules(real, listing)))
+        bare = path.removesuffix("/")
+        if self._is_left_out(bare):
+            return False
+        return not any(map(self._is_environment, (*above(bare), bare)))
 
 
 def _unlisted_submodules(folder: str, listing: Listing) -> set[str]:
