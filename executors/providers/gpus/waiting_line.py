@@ -179,6 +179,77 @@ class _Waiter(Struct):
     until: float
 
 
+class _Party(Struct, frozen=True):
+    """The nodes that must get their GPUs together: a gang, or else a single node."""
+
+    size: int
+    asking: list[_Waiter]
+    """The members that are in the queue."""
+    lacking: int
+    """The number of members that have not asked for GPUs yet."""
+    served: set[str]
+    """The ids of the members that already have GPUs."""
+
+
+class _GpuRequest(Struct, frozen=True):
+    """The facts that decide what a waiting node and its party get this time that it asks."""
+
+    waiter: _Waiter
+    waited: float
+    party: _Party
+    requirement: GpuRequirement
+    keys: list[str]
+    """The ids of the members that need GPUs, with "" for each that has not asked yet."""
+    lent: list[Grant]
+    """The idle GPUs that the group has lent to others, and needs back in order to start."""
+    owed: dict[str, str]
+    """The id of the node that has lent each of those GPUs, by UUID."""
+    reservation: Reservation
+    """The group's place in the queue, whether or not it has reserved any GPUs."""
+    capacities: Capacities
+    surveys: Mapping[str, Survey]
+    """Each machine's GPUs, with only those reservations that the group must respect."""
+
+    @property
+    def awaits_members(self) -> bool:
+        """Return whether members that have not asked yet are still worth waiting for."""
+        return self.party.lacking > 0 and self.waited < LATE_S
+
+    @property
+    def must_lend(self) -> bool:
+        """Return whether a gang has held its idle GPUs for long enough."""
+        return self.party.size > 1 and self.waited > LEND_S
+
+    @property
+    def may_reserve(self) -> bool:
+        """Return whether this node, as its group's first, may reserve GPUs for its party."""
+        needs_several = self.party.size * self.requirement.count > 1
+        is_first = self.waiter.began == self.reservation["since"]
+        return needs_several and is_first and self.waited > RESERVE_AFTER_S
+
+    def free_gpus(self) -> Plan | None:
+        """Return the GPUs on which the whole party can start now, or None."""
+        return plan_now(self.requirement, self.keys, self.capacities, self.surveys, self.owed)
+
+    def gpus_to_reserve(self, barred: Mapping[str, str]) -> Plan:
+        """Return the GPUs that the party gets once jobs end, or none if it would not fit then."""
+        usable = [capacity for capacity in self.capacities if not barred[capacity[0].name]]
+        served = self.party.served
+        later = plan_later(self.requirement, self.keys, usable, self.surveys, self.owed, served)
+        if not later:
+            return []
+        return [*later, *((grant.site, [*grant.uuids]) for grant in self.lent)]
+
+    def wait_for_gpus(self, barred: Mapping[str, str]) -> Wait:
+        """Return the wait of a party that cannot start, which says who is in its way."""
+        nodes = len(self.keys) + len(self.lent)
+        awaited = shortage(self.requirement, nodes, self.surveys, barred, self.party.served)
+        for name, survey in self.surveys.items():
+            if barred[name] and may_serve(self.requirement, survey):
+                return _in_line(awaited, WaitKind.CORDONED_GPUS)
+        return _in_line(awaited, WaitKind.GPUS)
+
+
 class WaitingLine:
     """The queue of one provider's nodes that wait for GPUs.  Callers must hold `Grants.lock`."""
 
@@ -217,7 +288,13 @@ class WaitingLine:
         self._grants.leased.pop(key, None)
         if not capacities:
             return _in_line("a host that it may use"), pause
-        return self._serve(waiter, spec, requirement, capacities, surveys), pause
+        party = self._party(waiter, spec)
+        if never := why_never(requirement, party.size, surveys):
+            self._grants.drop(key)
+            self._cancel_reservation(spec.group_id)
+            raise ProviderError("; ".join(never), needs_user=True)
+        request = self._request(waiter, spec, party, requirement, capacities, surveys)
+        return self._serve(spec, request), pause
 
     def tidy(self) -> None:
         """Drop the nodes that have stopped asking for GPUs, and cancel the reservations of groups
@@ -240,86 +317,82 @@ class WaitingLine:
         for group in [*self._reservations]:
             self._cancel_reservation(group)
 
-    def _serve(
-        self,
-        waiter: _Waiter,
-        spec: LogicalNodeSpec,
-        requirement: GpuRequirement,
-        capacities: Capacities,
-        surveys: Mapping[str, Survey],
-    ) -> Wait | None:
-        grants, waited = self._grants, monotonic() - waiter.since
-        size, asking, lacking, members = self._party(waiter, spec)
-        if never := why_never(requirement, size, surveys):
-            grants.drop(grants.key(waiter.identity))
-            self._cancel_reservation(spec.group_id)
-            raise ProviderError("; ".join(never), needs_user=True)
-        reservation = self._reservation_of(waiter, spec)
-        position = reservation if self._yields(spec) and not members else None
-        surveys = {
-            name: behind(position, grants.added_to(survey)) for name, survey in surveys.items()
-        }
-        keys = [*(grants.key(member.identity) for member in asking), *[""] * lacking]
-        lent = [
-            grant
-            for grant in grants.by_key.values()
-            if grant.is_lent and _is_of(spec, grant.identity)
-        ]
-        owed = {uuid: grants.key(grant.identity) for grant in lent for uuid in grant.uuids}
-        if plan := plan_now(requirement, keys, capacities, surveys, owed):
-            if lacking and waited < LATE_S:
-                return _in_line("the other members of its gang, to get their GPUs together")
-            fault = self._take_all(asking, plan, lent)
-            if not fault:
-                self._cancel_reservation(spec.group_id)
-            return _in_line(fault) if fault else None
+    def _serve(self, spec: LogicalNodeSpec, request: _GpuRequest) -> Wait | None:
+        """Give the whole party its GPUs and return None, or return what it waits for."""
+        plan = request.free_gpus()
+        if not plan:
+            return self._keep_waiting(spec, request)
+        if request.awaits_members:
+            return _in_line("the other members of its gang, to get their GPUs together")
+        if fault := self._take_all(request.party.asking, plan, request.lent):
+            return _in_line(fault)
+        self._cancel_reservation(spec.group_id)
+        return None
+
+    def _keep_waiting(self, spec: LogicalNodeSpec, request: _GpuRequest) -> Wait:
+        """Release, lend and reserve GPUs for a party that cannot start, and return its wait."""
         # A waiting node must not hold GPUs that others need.
-        if not lacking:
-            for key in keys:
-                grants.drop(key)
-        if size > 1 and waited > LEND_S:
-            self._lend(spec, capacities, surveys)
-        barred = {name: self._why_barred(name) for name in surveys}
-        is_first = waiter.began == reservation["since"]
-        if size * requirement.count > 1 and waited > RESERVE_AFTER_S and is_first:
-            usable = [capacity for capacity in capacities if not barred[capacity[0].name]]
-            later = plan_later(requirement, keys, usable, surveys, owed, members)
-            back = [(grant.site, [*grant.uuids]) for grant in lent]
-            self._reserve(spec.group_id, reservation, [*later, *back] if later else [])
-        awaited = shortage(requirement, len(keys) + len(lent), surveys, barred, members)
-        if spec.group_id not in self._reported and any(
-            survey["devices"] for survey in surveys.values()
-        ):
+        if not request.party.lacking:
+            for key in request.keys:
+                self._grants.drop(key)
+        if request.must_lend:
+            self._lend(spec, request.capacities, request.surveys)
+        barred = {name: self._why_barred(name) for name in request.surveys}
+        if request.may_reserve:
+            self._reserve(spec.group_id, request.reservation, request.gpus_to_reserve(barred))
+        wait = request.wait_for_gpus(barred)
+        knows_gpus = any(survey["devices"] for survey in request.surveys.values())
+        if knows_gpus and spec.group_id not in self._reported:
             self._reported.add(spec.group_id)
-            self._notices().progress(f"{waiter.identity.node} waits for {awaited}")
-        is_cordoned = any(
-            barred[name] and may_serve(requirement, survey) for name, survey in surveys.items()
-        )
-        return _in_line(awaited, WaitKind.CORDONED_GPUS if is_cordoned else WaitKind.GPUS)
+            self._notices().progress(f"{request.waiter.identity.node} waits for {wait.what}")
+        return wait
 
-    def _party(
-        self, waiter: _Waiter, spec: LogicalNodeSpec
-    ) -> tuple[int, list[_Waiter], int, set[str]]:
-        """Take stock of the waiting node's gang, that is, the nodes that must get their GPUs
-        together.  A node without a gang counts as a gang of one.
-
-        The result has four parts:
-
-        - the size of the gang
-        - the members that are in the queue
-        - the number of members that have not asked for GPUs yet
-        - the ids of the members that already have GPUs
-        """
+    def _party(self, waiter: _Waiter, spec: LogicalNodeSpec) -> _Party:
+        """Take stock of the waiting node's gang.  A node without one counts as a gang of one."""
         group, lifecycle = self._grants.group(waiter.identity), spec.boot.lifecycle
         if group is None or lifecycle is None or not lifecycle.together:
-            return 1, [waiter], 0, set()
+            return _Party(size=1, asking=[waiter], lacking=0, served=set())
 
         def is_member(identity: AttemptIdentity) -> bool:
             return _is_of(spec, identity) and self._grants.is_needed(identity)
 
         asking = [other for other in self._waiters.values() if is_member(other.identity)]
         served = {key for key, identity in self._grants.leased.items() if is_member(identity)}
-        return group.count, asking, max(0, group.count - len(asking) - len(served)), served
+        return _Party(group.count, asking, max(0, group.count - len(asking) - len(served)), served)
+
+    def _request(
+        self,
+        waiter: _Waiter,
+        spec: LogicalNodeSpec,
+        party: _Party,
+        requirement: GpuRequirement,
+        capacities: Capacities,
+        surveys: Mapping[str, Survey],
+    ) -> _GpuRequest:
+        """Gather the facts of a node's request, without changing anything."""
+        grants = self._grants
+        reservation = self._reservation_of(waiter, spec)
+        position = reservation if self._yields(spec) and not party.served else None
+        keys = [grants.key(member.identity) for member in party.asking]
+        lent = [
+            grant
+            for grant in grants.by_key.values()
+            if grant.is_lent and _is_of(spec, grant.identity)
+        ]
+        return _GpuRequest(
+            waiter,
+            waited=monotonic() - waiter.since,
+            party=party,
+            requirement=requirement,
+            keys=keys + [""] * party.lacking,
+            lent=lent,
+            owed={uuid: grants.key(grant.identity) for grant in lent for uuid in grant.uuids},
+            reservation=reservation,
+            capacities=capacities,
+            surveys={
+                name: behind(position, grants.added_to(survey)) for name, survey in surveys.items()
+            },
+        )
 
     def _take_all(self, asking: Sequence[_Waiter], plan: Plan, lent: Sequence[Grant]) -> str | None:
         grants = [
