@@ -54,73 +54,99 @@ def experiments_table(
     faults = take_in(str(project))
     with_series = bool(extremes_among(wanted))
     records = project_records(directory)
-    rows, warnings, mixed = _rows(records, names, with_series)
+    experiments = _chosen(_experiments(records), names)
+    with closing(StartJudge(records)) as judge:
+        rows = _rows(records, judge, experiments, with_series)
+    done = (job.values for _, jobs in experiments for job in jobs if job.outcome == "succeeded")
+    warnings = [*faults, *judge.warnings, *unchecked_calls(done)]
+    mixed = mixed_software(_named_jobs(experiments), records.homes())
     has_list = any(g.has_had_list for start in records.starts for g in start.record.groups)
-    table = table_of(
-        project.name, rows, EXPERIMENT, [*faults, *warnings], wanted, with_provider=has_list
-    )
+    table = table_of(project.name, rows, EXPERIMENT, warnings, wanted, with_provider=has_list)
     return replace(table, mixed_software=mixed)
 
 
+def _named_jobs(experiments: list[_Experiment]) -> Iterator[tuple[str, JobRecord]]:
+    for start, jobs in experiments:
+        for job in jobs:
+            yield f"{start_label(start.record)}/{job.node}", job
+
+
+class _JudgedStart:
+    """Holds the verdicts on a recorded run's `jobs`, and says which numbers each should have."""
+
+    def __init__(self, judge: StartJudge, start: RecordedStart, jobs: list[JobRecord]) -> None:
+        groups = start.record.groups
+        self.label = start_label(start.record)
+        self.began_at = start.record.began_at
+        self.verdicts = judge.verdicts(start)
+        """The verdicts by record id.  A job has none if its task was since repeated or dropped."""
+        self._edited = judge.edited_scalars(start)
+        self.scalars = {group.name: group.scalars for group in groups} | self._edited
+        # Of a gang, usually one member reports the numbers.
+        self._gangs = {group.name for group in groups if group.together}
+        self._gangs_with_file = self._gangs.intersection(job.group for job in jobs if job.numbers)
+
+    def fault_of(self, job: JobRecord) -> str:
+        """Return why the job has no summary, or "" if it has one or none was expected."""
+        if job.never_ran:
+            return job.cause
+        if job.id not in self.verdicts or job.outcome in {"stopped", "cancelled"}:
+            return ""
+        if job.group in self._gangs_with_file:
+            return ""
+        return job.summary_fault
+
+    def patterns_to_reread(self, job: JobRecord) -> dict[str, str]:
+        """Return the edited `scalars` with which to search the job's log anew, if any."""
+        if job.id not in self.verdicts or job.outcome == "started":
+            return {}
+        return self._edited.get(job.group, {})
+
+    def expects_lines(self, job: JobRecord, printed: Printed) -> bool:
+        """Return whether a pattern that matches no line of the job's log deserves a note."""
+        if job.never_ran:
+            return False
+        if printed.series:
+            return True
+        return job.group not in self._gangs and bool(job.printed)
+
+
 def _rows(
-    records: Records, names: Sequence[str], with_series: bool
-) -> tuple[list[JobRow], list[str], tuple[str, ...]]:
-    """Return the rows, the warnings, and the lines on mixed software."""
-    experiments = _chosen(_experiments(records), names)
+    records: Records, judge: StartJudge, experiments: list[_Experiment], with_series: bool
+) -> list[JobRow]:
+    """Return a row for each job, with the numbers of its summary and those that it has printed."""
     settings_of = _differing_settings([job for _, jobs in experiments for job in jobs])
     notes_on = cache(_notes_on)
     date_of = cache(lambda minute: time.strftime("%Y-%m-%d %H:%M", time.localtime(60 * minute)))
-    rows = []
-    with closing(StartJudge(records)) as judge:
-        for start, jobs in experiments:
-            label = start_label(start.record)
-            verdicts = judge.verdicts(start) if jobs else {}
-            gangs = {group.name for group in start.record.groups if group.together}
-            written = gangs.intersection(job.group for job in jobs if job.numbers)
-            edited = judge.edited_scalars(start) if jobs else {}
-            scalars = {group.name: group.scalars for group in start.record.groups} | edited
-            for job in jobs:
-                verdict = verdicts.get(job.id)
-                date = date_of((job.began_at or start.record.began_at).timestamp() // 60)
-                commit = job.commit[:8] + "+" * job.is_dirty
-                is_expected = (
-                    verdict is not None
-                    and job.group not in written
-                    and job.outcome not in {"stopped", "cancelled"}
-                )
-                fault = job.cause if job.never_ran else job.summary_fault * is_expected
-                rows.append(
-                    JobRow(
-                        job.node,
-                        settings_of(job),
-                        SUPERSEDED if verdict is None else job.outcome,
-                        job.duration,
-                        job.cost,
-                        job.numbers,
-                        notes=(
-                            fault,
-                            *notes_on(job.outcome, verdict),
-                            unwritten_note(job.unwritten_outputs),
-                        ),
-                        is_stale=isinstance(verdict, Stale),
-                        leading=(label, date, commit or None),
-                        series=series_of(job.extremes) if with_series else {},
-                        provider=job.ran_on,
-                    )
-                )
-                if patterns := scalars.get(job.group):
-                    is_edited = job.group in edited and verdict and job.outcome != "started"
-                    printed = _printed(records, job, patterns if is_edited else {})
-                    is_due = bool(printed.series) or (job.group not in gangs and bool(job.printed))
-                    is_due = is_due and not job.never_ran
-                    rows[-1] = _with_printed(rows[-1], printed, patterns, is_due)
-    done = (job.values for _, jobs in experiments for job in jobs if job.outcome == "succeeded")
-    named = (
-        (f"{start_label(start.record)}/{job.node}", job)
-        for start, jobs in experiments
-        for job in jobs
-    )
-    return rows, [*judge.warnings, *unchecked_calls(done)], mixed_software(named, records.homes())
+
+    def summary_row(start: _JudgedStart, job: JobRecord) -> JobRow:
+        verdict = start.verdicts.get(job.id)
+        date = date_of((job.began_at or start.began_at).timestamp() // 60)
+        commit = job.commit[:8] + "+" * job.is_dirty
+        return JobRow(
+            job.node,
+            settings_of(job),
+            SUPERSEDED if verdict is None else job.outcome,
+            job.duration,
+            job.cost,
+            job.numbers,
+            notes=(
+                start.fault_of(job),
+                *notes_on(job.outcome, verdict),
+                unwritten_note(job.unwritten_outputs),
+            ),
+            is_stale=isinstance(verdict, Stale),
+            leading=(start.label, date, commit or None),
+            series=series_of(job.extremes) if with_series else {},
+            provider=job.ran_on,
+        )
+
+    rows: list[JobRow] = []
+    for recorded, jobs in experiments:
+        if jobs:  # Judging a run is slow, and may add warnings.
+            start = _JudgedStart(judge, recorded, jobs)
+            rows += (_with_printed(summary_row(start, job), records, start, job) for job in jobs)
+    return rows
 
 
 def _printed(records: Records, job: JobRecord, edited: dict[str, str]) -> Printed:
@@ -130,10 +156,15 @@ def _printed(records: Records, job: JobRecord, edited: dict[str, str]) -> Printe
     return found or Printed.from_record(job, is_outdated=bool(edited))
 
 
-def _with_printed(row: JobRow, printed: Printed, patterns: dict[str, str], is_due: bool) -> JobRow:
+def _with_printed(row: JobRow, records: Records, start: _JudgedStart, job: JobRecord) -> JobRow:
+    """Add to a job's row the numbers that it has printed, if its group has `scalars`."""
+    patterns = start.scalars.get(job.group)
+    if not patterns:
+        return row
+    printed = _printed(records, job, start.patterns_to_reread(job))
     both = printed.added_to(Summary(row.numbers, series=row.series), patterns)
     unmatched = printed.unmatched(patterns, is_over=row.state != "started")
-    notes = *printed.doubts, unmatched if is_due else "", *row.notes
+    notes = *printed.doubts, unmatched if start.expects_lines(job, printed) else "", *row.notes
     return replace(row, numbers=both.numbers, series=both.series, notes=notes)
 
 

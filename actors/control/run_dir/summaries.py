@@ -49,6 +49,7 @@ from cluster_reconciler.messages.row_files import values_on_node
 
 _FIXED = ("node", "state", "duration", "cost", "note")
 _NONE = Summary()
+_NOTHING_PRINTED = Printed()
 _ENDED = {"succeeded", "failed", "stopped", "cancelled"}
 _WAITING = {"queued", "skipped", "setup"}
 """The states in which any numbers of a job are those of an earlier execution."""
@@ -153,6 +154,78 @@ def _with_extremes(job: JobRow, wanted: Sequence[str]) -> JobRow:
     return replace(job, numbers=numbers)
 
 
+class _JobReadings(Struct, frozen=True, gc=False):
+    """What was found in one job's summary file and log, and what its row says about that."""
+
+    job: NodeView
+    summary: Summary
+    live_at: datetime | None
+    """When the job last wrote its summary, if that comes from `.live/`."""
+    patterns: dict[str, str]
+    """The `scalars` of its group."""
+    printed: Printed
+    is_log_read: bool
+    gang_has_file: bool
+    gang_has_lines: bool
+    """Of a gang, usually one member reports the numbers, which excuses the others."""
+
+    def row(self, recorded_duration: float | None, *, has_reconciler: bool) -> JobRow:
+        """Return the job's row.  An interrupted job has its duration only in its record."""
+        job = self.job
+        summary = self.summary
+        if self.patterns:
+            summary = self.printed.added_to(summary, self.patterns)
+        age = self._age()
+        return JobRow(
+            job.node,
+            job.values,
+            job.state,
+            recorded_duration or job.duration,
+            job.cost,
+            summary.numbers,
+            self._notes(needs_reconciler=age is not None and not has_reconciler),
+            is_stale=bool(job.stale),
+            series=summary.series,
+            age=age,
+            provider=job.provider,
+        )
+
+    def _age(self) -> float | None:
+        """Return the age in seconds of the older of summary and log, unless the job is over."""
+        if _is_over(self.job):
+            return None
+        at = min(filter(None, (self.live_at, self.printed.at)), default=None)
+        return max(0.0, time.time() - at.timestamp()) if at else None
+
+    def _notes(self, *, needs_reconciler: bool) -> tuple[str, ...]:
+        job = self.job
+        early_failure = None if self.printed.series else _failure_before_command(job)
+        fault = _failure_of_call(job) or early_failure or self._summary_fault()
+        notes = [fault, *self.printed.doubts]
+        if not early_failure and self._expects_lines():
+            notes.append(self.printed.unmatched(self.patterns, is_over=_is_over(job)))
+        if needs_reconciler:
+            notes.append("newer numbers need a reconciler")
+        if not early_failure:
+            notes += notes_of(job)
+        return tuple(notes)
+
+    def _summary_fault(self) -> str:
+        """Return what is wrong with the summary, unless it is missing and was not expected."""
+        is_excused = self.gang_has_file or self.job.result in {None, "cancelled"}
+        return "" if is_excused and not self.summary.version else self.summary.fault
+
+    def _expects_lines(self) -> bool:
+        """Return whether a pattern that matches no line of the job's log deserves a note."""
+        if not self.is_log_read:
+            return False
+        if self.printed.series:
+            return True
+        if self.gang_has_lines:
+            return False
+        return _is_over(self.job) or self.job.state == "running"
+
+
 class Summaries:
     """Builds tables and curves from the jobs' numbers, and parses only what is new."""
 
@@ -210,55 +283,62 @@ class Summaries:
 
         Pass `with_points` to get whole curves.  Otherwise a series may have only last, min and max.
         """
-        run, groups = judged.status.run, {group.group: group for group in judged.status.groups}
+        readings = self._readings(judged, jobs, files, with_points)
+        durations = {} if judged.is_complete else _interrupted_durations(jobs, files)
+        has_reconciler = judged.status.run.pid is not None
+        return [
+            each.row(durations.get(each.job.node), has_reconciler=has_reconciler)
+            for each in readings
+        ]
+
+    def _readings(
+        self, judged: Judged, jobs: Sequence[NodeView], files: RunFiles, with_points: bool
+    ) -> list[_JobReadings]:
+        """Read the summary files and the logs, and return what they hold for each of `jobs`."""
+        groups = {group.group: group for group in judged.status.groups}
         known = [(job, groups[job.group]) for job in jobs if job.group in groups]
-        writers = [(job, group) for job, group in known if group.summary]
-        self._readers = {j.node: self._readers.get(j.node) or SummaryReader() for j, _ in writers}
-        summaries = self._fetched(judged, writers, files, with_points)
-        times = self._add_live(summaries, writers, run.run_id)
-        logs = {
-            job.node: self._printed(judged, job, group.scalars, files, with_points)
-            for job, group in known
-            if group.scalars and job.attempt is not None and job.state not in _WAITING
-        }
-        self._ended_logs = {node: kept for node, kept in self._ended_logs.items() if node in logs}
-        # Of a gang, usually one member reports the numbers.
+        summaries, live_times = self._read_summaries(judged, known, files, with_points)
+        logs = self._read_logs(judged, known, files, with_points)
         members = [job for job, group in known if group.together]
         gangs_with_file = {job.group for job in members if summaries.get(job.node, _NONE).version}
         gangs_with_lines = {
-            job.group for job in members if job.node in logs and logs[job.node].series
+            job.group for job in members if logs.get(job.node, _NOTHING_PRINTED).series
         }
-        durations = {} if judged.is_complete else _interrupted_durations(jobs, files)
-
-        def row(job: NodeView) -> JobRow:
-            summary, printed = summaries.get(job.node, _NONE), logs.get(job.node, Printed())
-            is_excused = job.group in gangs_with_file or job.result in {None, "cancelled"}
-            fault = "" if is_excused and not summary.version else summary.fault
-            early_failure = None if printed.series else _failure_before_command(job)
-            notes = [_failure_of_call(job) or early_failure or fault, *printed.doubts]
-            if patterns := groups[job.group].scalars if job.group in groups else {}:
-                summary = printed.added_to(summary, patterns)
-                is_due = job.node in logs and (_is_over(job) or job.state == "running")
-                is_due = is_due and not early_failure
-                if printed.series or (is_due and job.group not in gangs_with_lines):
-                    notes.append(printed.unmatched(patterns, is_over=_is_over(job)))
-            at = min(filter(None, (times.get(job.node), printed.at)), default=None)
-            age = None if _is_over(job) or not at else max(0.0, time.time() - at.timestamp())
-            if age is not None and run.pid is None:
-                notes.append("newer numbers need a reconciler")
-            duration = durations.get(job.node) or job.duration
-            facts = job.node, job.values, job.state, duration, job.cost, summary.numbers
-            notes += () if early_failure else notes_of(job)
-            return JobRow(
-                *facts,
-                (*notes,),
-                bool(job.stale),
-                series=summary.series,
-                age=age,
-                provider=job.provider,
+        return [
+            _JobReadings(
+                job,
+                summary=summaries.get(job.node, _NONE),
+                live_at=live_times.get(job.node),
+                patterns=groups[job.group].scalars if job.group in groups else {},
+                printed=logs.get(job.node, _NOTHING_PRINTED),
+                is_log_read=job.node in logs,
+                gang_has_file=job.group in gangs_with_file,
+                gang_has_lines=job.group in gangs_with_lines,
             )
+            for job in jobs
+        ]
 
-        return [*map(row, jobs)]
+    def _read_summaries(
+        self, judged: Judged, jobs: _Jobs, files: RunFiles, with_points: bool
+    ) -> tuple[dict[str, Summary], dict[str, datetime | None]]:
+        """Return the jobs' summaries, and when those from `.live/` were written, by node name."""
+        writers = [(job, group) for job, group in jobs if group.summary]
+        self._readers = {j.node: self._readers.get(j.node) or SummaryReader() for j, _ in writers}
+        summaries = self._fetched(judged, writers, files, with_points)
+        live_times = self._add_live(summaries, writers, judged.status.run.run_id)
+        return summaries, live_times
+
+    def _read_logs(
+        self, judged: Judged, jobs: _Jobs, files: RunFiles, with_points: bool
+    ) -> dict[str, Printed]:
+        """Return the printed numbers of the jobs that have `scalars` and have begun, by node."""
+        logs = {
+            job.node: self._printed(judged, job, group.scalars, files, with_points)
+            for job, group in jobs
+            if group.scalars and job.attempt is not None and job.state not in _WAITING
+        }
+        self._ended_logs = {node: kept for node, kept in self._ended_logs.items() if node in logs}
+        return logs
 
     def _fetched(
         self, judged: Judged, writers: _Jobs, files: RunFiles, with_points: bool
