@@ -17,7 +17,7 @@ from cluster_reconciler.decider.state import ClusterState, ManagedNode
 from cluster_reconciler.messages import LogicalNodeId, NodeObserved, RetryPolicy
 
 
-class Situation(Struct, frozen=True, gc=False):
+class Situation(Struct, frozen=True):
     """Holds all that a rule may read."""
 
     state: ClusterState
@@ -92,6 +92,6 @@ UNCHANGED = Revision()
 Rule = Callable[[Situation], Revision]
 
 
-def offering(desired: ExpandedShape, *notices: ShapeNotice) -> Revision:
+def offering(desired: ExpandedShape, notice: ShapeNotice) -> Revision:
     """Return the revision that only replaces the shape."""
-    return Revision(offer=ShapeOffer(desired, notices))
+    return Revision(offer=ShapeOffer(desired, [notice]))

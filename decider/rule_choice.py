@@ -7,26 +7,28 @@ from cluster_reconciler.decider.changes import decide_paced
 from cluster_reconciler.decider.lives.rules import LifeRules
 from cluster_reconciler.decider.node import reconcile_node
 from cluster_reconciler.decider.plan import ExpandedShape, NodeDecision
-from cluster_reconciler.decider.state import ClusterState
+from cluster_reconciler.decider.state import ClusterState, ManagedNode
 from cluster_reconciler.decider.steps import NOTHING, insert
-from cluster_reconciler.messages import LogicalNodeId
+from cluster_reconciler.messages import LogicalNodeId, LogicalNodeSpec
 
 
 def decide(
     node_id: LogicalNodeId,
+    node: ManagedNode | None,
+    spec: LogicalNodeSpec | None,
     observed: ClusterState,
     desired: ExpandedShape,
     now: datetime,
+    *,
     life_rules: LifeRules | None,
 ) -> NodeDecision:
     """Return the node's next step, before any limit is applied.
 
-    `life_rules` is given if the node or its desired spec has a `Lifecycle`.
+    `node` and `spec` are its entries in `observed` and `desired`.  `life_rules` is given if either
+    has a `Lifecycle`.
     """
     if life_rules is not None:
         return life_rules.decide(node_id)
-    node = observed.nodes.get(node_id)
-    spec = desired.nodes.get(node_id)
     if node is None:
         return NOTHING if spec is None else insert(spec)
     if node_id in desired.paced:

@@ -8,9 +8,11 @@ every index, so a replay gets the same.
 
 from collections.abc import Collection
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.consequences import fold_fairly
+from cluster_reconciler.decider.inheritance import Inherited
 from cluster_reconciler.decider.plan import ExpandedShape, NodeAction
 from cluster_reconciler.decider.policies.budget import BudgetPolicy
 from cluster_reconciler.decider.policies.gangs import GangPolicy
@@ -21,6 +23,18 @@ from cluster_reconciler.decider.policies.presumptions import PresumptionPolicy
 from cluster_reconciler.decider.revision import Rule, Situation
 from cluster_reconciler.decider.state import ManagedNode, life_of
 from cluster_reconciler.messages import NodeObservation
+
+
+class PolicySteps(Struct, frozen=True):
+    """The steps that a planning cycle takes besides its plan, each in order."""
+
+    before_plan: tuple[Rule, ...] = ()
+    after_plan: tuple[Rule, ...] = ()
+    when_idle: tuple[Rule, ...] = ()
+    """The steps that follow a cycle after which no node can take a step at once."""
+
+
+_NO_STEPS = PolicySteps()
 
 
 class Policies:
@@ -36,23 +50,34 @@ class Policies:
         self.presumptions = PresumptionPolicy()
         self.gangs = GangPolicy()
         self.lists = ListPolicy()
-        self.before_plan: tuple[Rule, ...] = (
-            self.budget.follow_rentals,
-            self.budget.keep_total,
-            self.budget.close_paid_providers,
-            self.matrices.close_abandoned,
-            self.hosts.avoid_failing,
-            self.presumptions.settle,
-            self.gangs.gather,
-            self.lists.refund_tries,
-            self.lists.find_room,
+        self._has_work = False
+        """Whether the cluster has had a budget or a node with lives, or has inherited a state."""
+        self._steps = PolicySteps(
+            before_plan=(
+                self.budget.follow_rentals,
+                self.budget.keep_total,
+                self.budget.close_paid_providers,
+                self.matrices.close_abandoned,
+                self.hosts.avoid_failing,
+                self.presumptions.settle,
+                self.gangs.gather,
+                self.lists.refund_tries,
+                self.lists.find_room,
+            ),
+            after_plan=(self.lists.forget_room, self.budget.watch_total),
+            when_idle=(self.budget.end_unfunded_run,),
         )
-        self.after_plan: tuple[Rule, ...] = (
-            self.lists.forget_room,
-            self.budget.watch_total,
-        )
-        self.when_idle: tuple[Rule, ...] = (self.budget.end_unfunded_run,)
-        """The steps that follow a cycle after which no node can take a step at once."""
+
+    def steps(self, desired: ExpandedShape) -> PolicySteps:
+        """Return the steps of a cycle.  Plain services without a budget need none."""
+        if desired.lives or desired.shape.budget is not None:
+            self._has_work = True
+        return self._steps if self._has_work else _NO_STEPS
+
+    def inherit(self, inherited: Inherited) -> None:
+        """Take note of what an earlier process has left."""
+        self._has_work = True
+        self.budget.paid.update(node.spec.provider for node in inherited.nodes if node.bill)
 
     def fold(self, situation: Situation, node: ManagedNode, news: NodeObservation) -> ManagedNode:
         """Return a node that has lives with the report folded in, as the policies count it."""
@@ -69,7 +94,7 @@ class Policies:
         return node
 
     def note(self, old: ManagedNode | None, new: ManagedNode, desired: ExpandedShape) -> None:
-        """Update the indexes.  Whoever owns the state must call this for each change of a node."""
+        """Update the indexes.  Call this for each change of a node that has lives or a price."""
         if new.quote is not None or new.bill is not None:
             self.budget.paid.add(new.record.desired.provider)
         if new.life is not None:

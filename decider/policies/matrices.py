@@ -2,14 +2,12 @@
 
 from datetime import datetime, timedelta
 
-from msgspec.structs import replace
-
 from cluster_reconciler.decider.notices import MatrixAbandoned, ShapeWanted
 from cluster_reconciler.decider.open_matrix import closed, open_matrix_called, with_tasks
 from cluster_reconciler.decider.orders.shapes import grow
 from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.retry import later
-from cluster_reconciler.decider.revision import UNCHANGED, Revision, Situation, offering
+from cluster_reconciler.decider.revision import UNCHANGED, Revision, ShapeOffer, Situation, offering
 from cluster_reconciler.messages import (
     LogicalNodeId,
     NodeGroupId,
@@ -96,8 +94,8 @@ class MatrixPolicy:
         abandoned = [name for name, end in deadlines.items() if end <= now]
         if not abandoned:
             return Revision(wake_at=wake_at)
-        closing = offering(closed(abandoned, desired), *map(MatrixAbandoned, abandoned))
-        return replace(closing, wake_at=wake_at)
+        offer = ShapeOffer(closed(abandoned, desired), [*map(MatrixAbandoned, abandoned)])
+        return Revision(offer=offer, wake_at=wake_at)
 
     def after_standstill(self, span: timedelta) -> None:
         """Extend the timeouts, since no client could be heard while this process was suspended."""

@@ -6,12 +6,12 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.testing.words import T0, group, shape
-from cluster_reconciler.decider import Life
+from cluster_reconciler.decider import Life, expand_shape
 from cluster_reconciler.decider.account import Bill
 from cluster_reconciler.decider.consequences import count_turn
 from cluster_reconciler.decider.inheritance import Inherited, InheritedNode, inherited_state
 from cluster_reconciler.decider.notices import HostLeft, MatrixAbandoned
-from cluster_reconciler.decider.policies import Policies, matrices
+from cluster_reconciler.decider.policies import Policies, PolicySteps, matrices
 from cluster_reconciler.decider.release_rules import Rules
 from cluster_reconciler.decider.revision import UNCHANGED
 from cluster_reconciler.messages import ShapeError, ShapeRefused
@@ -29,13 +29,16 @@ def trials(name="g", **keys):
     return job(name, count=0, open_matrix=True, parallel=1, **keys)
 
 
-def test_no_policy_has_anything_to_say_about_plain_services():
-    situation = situation_of(World(group(count=3)))
+def test_plain_services_need_no_policy_and_the_last_job_leaves_them_in_force():
+    services = situation_of(World(group(count=3)))
     policies = Policies()
+    assert policies.steps(services.desired) == PolicySteps()
 
-    rules = (*policies.before_plan, *policies.after_plan, *policies.when_idle)
+    policies.steps(expand_shape(shape(job())))
+    steps = policies.steps(services.desired)
 
-    assert [rule(situation) for rule in rules] == [UNCHANGED] * len(rules)
+    rules = (*steps.before_plan, *steps.after_plan, *steps.when_idle)
+    assert rules and all(rule(services) is UNCHANGED for rule in rules)
 
 
 def test_open_matrices_close_when_their_clients_have_been_silent_and_the_next_sets_the_timer():
