@@ -40,7 +40,6 @@ from cluster_reconciler.decider import (
     ReconcilePlan,
 )
 from cluster_reconciler.decider.lives.backlog import lacks_machine
-from cluster_reconciler.decider.lives.groups import is_exhausted
 from cluster_reconciler.decider.state import (
     ACTIVE,
     DELETING,
@@ -48,6 +47,7 @@ from cluster_reconciler.decider.state import (
     FAILED,
     is_unread,
 )
+from cluster_reconciler.decider.tries import is_exhausted
 from cluster_reconciler.messages import (
     BootstrapFailed,
     BootstrapStage,

@@ -11,9 +11,9 @@ from cluster_reconciler.actors.system.text import counted, listed, size_text
 from cluster_reconciler.decider import JobResult, Life, ManagedNode
 from cluster_reconciler.decider.checkpoints import falls_back, has_rejected, may_fall_back
 from cluster_reconciler.decider.life import Ending
-from cluster_reconciler.decider.lives.groups import is_exhausted
 from cluster_reconciler.decider.lives.results import result_of
 from cluster_reconciler.decider.state import copies_folder, is_live, is_unread, lifecycle_of
+from cluster_reconciler.decider.tries import is_exhausted
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.messages import EndCause, Fetched, Fetching, NotFetched, Step
 from cluster_reconciler.messages.matrix import row_text

@@ -8,6 +8,7 @@ from datetime import datetime, timedelta
 
 from msgspec.structs import replace
 
+from cluster_reconciler.decider import tries
 from cluster_reconciler.decider.allowances import start_allowance
 from cluster_reconciler.decider.life import Ending, JobResult
 from cluster_reconciler.decider.retry import backoff, deadline_after, later, spread
@@ -44,7 +45,7 @@ def fail_attempt(
     failures = count_so_far(node, now, retry) + 1
     if (life := node.life) is not None and life.runs:
         end = Ending(EndCause.LOST, now, reason, result=JobResult.FAILED)
-        node = replace(without_session(node), life=replace(life, end=end, tries=life.tries + 1))
+        node = replace(without_session(node), life=tries.charged(life, end))
     if life is not None and life.has_run and (life.runs or lifecycle_of(node).together):
         node = preempted(node)
     if is_unfit or _is_unused_rental(node):
@@ -116,9 +117,7 @@ def _without_tries(node: ManagedNode, reason: str, now: datetime) -> ManagedNode
     # Preserve `is_last`, or the result of the stop would replace this end.
     is_last = node.life.end is not None and node.life.end.is_last
     end = Ending(EndCause.LOST, now, reason, result=JobResult.FAILED, is_last=is_last)
-    # With checkpoints, one try may be refunded later, so use up one more.
-    tries = lifecycle_of(node).tries + bool(lifecycle_of(node).checkpoints)
-    return replace(node, life=replace(node.life, end=end, tries=tries))
+    return replace(node, life=tries.used_up(node, node.life, end))
 
 
 def count_failure(

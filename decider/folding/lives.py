@@ -9,7 +9,7 @@ from datetime import datetime, timedelta
 
 from msgspec.structs import replace
 
-from cluster_reconciler.decider import checkpoints
+from cluster_reconciler.decider import checkpoints, tries
 from cluster_reconciler.decider.allowances import stop_allowance
 from cluster_reconciler.decider.folding.failures import (
     count_failure,
@@ -144,28 +144,24 @@ def _with_end(node: ManagedNode, life: Life, end: LifeEnd, now: datetime) -> Lif
     # The ages of a gang's ends tell which member has failed first, even if their clocks differ.
     ago = max(timedelta(0), min(end.ago, now - (life.began_at or now)))
     if result is JobResult.FAILED and _is_final(node, life, end):
-        # This becomes the last try, and without setbacks no host can be blamed for a refund.
-        life = replace(life, tries=max(life.tries, lifecycle.tries - 1), setbacks=())
+        life = tries.on_last_try(node, life)
     elif life.host and result is JobResult.FAILED and end.cause in HOST_FAULTS and not end.is_last:
         life = with_setback(life, now - ago)
-    return replace(
-        _caught_up(life, end),
-        end=Ending(
-            end.cause,
-            now - ago,
-            reason,
-            end.exit_code,
-            end.ran,
-            result,
-            end.is_unfit,
-            end.is_last,
-            end.expects_progress,
-            end.software.digest if end.software else "",
-        ),
-        tries=life.tries + (result is JobResult.FAILED),
-        set_up=set_up,
-        was_preempted=life.was_preempted or _is_preemption(node, life, end),
+    ending = Ending(
+        end.cause,
+        now - ago,
+        reason,
+        end.exit_code,
+        end.ran,
+        result,
+        end.is_unfit,
+        end.is_last,
+        end.expects_progress,
+        end.software.digest if end.software else "",
     )
+    was_preempted = life.was_preempted or _is_preemption(node, life, end)
+    life = replace(_caught_up(life, end), set_up=set_up, was_preempted=was_preempted)
+    return tries.charged(life, ending)
 
 
 def _is_final(node: ManagedNode, life: Life, end: LifeEnd) -> bool:
@@ -177,8 +173,8 @@ def _is_final(node: ManagedNode, life: Life, end: LifeEnd) -> bool:
 def with_setback(life: Life, at: datetime) -> Life:
     """Return `life` with one more failure on its present host."""
     others = tuple(setback for setback in life.setbacks if setback.host != life.host)
-    tries = sum(setback.tries for setback in life.setbacks if setback.host == life.host)
-    return replace(life, setbacks=(*others, Setback(life.host, at, tries + 1)))
+    before = sum(setback.tries for setback in life.setbacks if setback.host == life.host)
+    return replace(life, setbacks=(*others, Setback(life.host, at, before + 1)))
 
 
 def _is_preemption(node: ManagedNode, life: Life, end: LifeEnd) -> bool:
@@ -204,7 +200,7 @@ def fold_stopped(node: ManagedNode, life: Life, end: LifeEnd | None, now: dateti
     """
     assert life.end is not None, f"{node.record.logical_node_id}: stopped before its end"
     if end is not None and end.life == life.number and _corrects(node, life.end, end):
-        uncounted = replace(life, tries=life.tries - (life.end.result is JobResult.FAILED))
+        uncounted = tries.uncharged(life, life.end)
         # The note of one member's preemption also excuses the failures of its peers.
         is_free = end.expects_progress and not lifecycle_of(node).together
         has_ended_first = not end.is_last or is_free
@@ -357,7 +353,7 @@ def _counted_if_in_vain(node: ManagedNode, life: Life) -> ManagedNode:
     failed = Ending(
         EndCause.TIME_LIMIT, end.at, reason, ran=end.ran, result=JobResult.FAILED, is_last=True
     )
-    return replace(node, life=replace(life, end=failed, tries=life.tries + 1))
+    return replace(node, life=tries.charged(life, failed))
 
 
 def fold_failed_fetch(

@@ -23,8 +23,8 @@ from enum import Enum, auto
 
 from msgspec.structs import replace
 
+from cluster_reconciler.decider import tries
 from cluster_reconciler.decider.life import Life, Setback
-from cluster_reconciler.decider.lives.groups import is_exhausted
 from cluster_reconciler.decider.state import ManagedNode, hardware_of, is_live, lifecycle_of
 from cluster_reconciler.messages import LogicalNodeId
 from cluster_reconciler.messages.pools import is_pool
@@ -204,7 +204,7 @@ class Judge:
         lacked that rule, so replays of its traces pass `obeys_zero_retries=False`.
         """
         lifecycle = lifecycle_of(node)
-        if life.may_run or lifecycle.restart == "never" or not is_exhausted(node, life):
+        if life.may_run or lifecycle.restart == "never" or not tries.is_exhausted(node, life):
             return None
         # The command may be unsafe to repeat.  The node of a pool runs only the setup.
         if obeys_zero_retries and lifecycle.retries == 0 and not is_pool(node.record.desired):
@@ -215,8 +215,7 @@ class Judge:
         more = min(min(owed, HOSTS_MAX * lifecycle.tries) - life.returned, life.tries)
         if more <= 0:
             return None
-        life = replace(life, tries=life.tries - more, returned=life.returned + more)
-        return replace(life, result=None, verdict="", leaves=True)
+        return replace(tries.refunded(life, more), result=None, verdict="", leaves=True)
 
 
 def is_judged(node: ManagedNode) -> bool:

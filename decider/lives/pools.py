@@ -15,6 +15,7 @@ from datetime import datetime, timedelta
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.decider import tries
 from cluster_reconciler.decider.life import Life
 from cluster_reconciler.decider.lives.groups import Condition, Groups, needs_setup
 from cluster_reconciler.decider.plan import ExpandedShape
@@ -190,7 +191,7 @@ def after_task_change(
     """
     life, cost = machine.life or Life(), machine.bill.cost(now) if machine.bill else None
     if assignment_of(task) is not None:
-        return replace(machine, life=replace(life, tries=0, billed=cost or 0.0)), None
+        return replace(machine, life=replace(tries.reset(life), billed=cost or 0.0)), None
     # A machine on which an attempt has failed may be stopped, or about to end.
     leaves = life.leaves or task.record.failed_at is not None
     life = replace(life, idle_since=now, leaves=leaves)

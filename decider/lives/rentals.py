@@ -10,6 +10,7 @@ from datetime import datetime, timedelta
 
 from msgspec.structs import replace
 
+from cluster_reconciler.decider import tries
 from cluster_reconciler.decider.folding.failures import is_rental
 from cluster_reconciler.decider.lives.pools import machine_of
 from cluster_reconciler.decider.plan import ExpandedShape, expand_shape
@@ -46,7 +47,7 @@ def without_lost_try(old: ManagedNode, new: ManagedNode) -> ManagedNode:
         # The result of the stop says that the command was never sent, which has refunded the try.
         if old.failed_rentals + 1 < RENTALS_MAX:
             return replace(new, failed_rentals=old.failed_rentals + 1)
-        return replace(new, life=replace(life, tries=was.tries, end=was.end))
+        return replace(new, life=tries.restored(life, was, was.end))
     is_lost = life.end.cause is EndCause.LOST or life.end.is_last
     if not (is_lost and life.is_setup and life.tries > was.tries):
         return new
@@ -55,7 +56,7 @@ def without_lost_try(old: ManagedNode, new: ManagedNode) -> ManagedNode:
     if max(losses, new.failed_rentals) >= RENTALS_MAX:
         # A higher count would announce a pause in renting, and there is none.
         return replace(new, failed_rentals=max(old.failed_rentals, new.failed_rentals))
-    life = replace(life, tries=was.tries, end=replace(life.end, result=None))
+    life = tries.restored(life, was, replace(life.end, result=None))
     return replace(new, life=life, failed_rentals=losses)
 
 

@@ -15,12 +15,12 @@ from msgspec.structs import replace
 from cluster_reconciler.decider.life import JobResult, Life
 from cluster_reconciler.decider.lives.groups import (
     GangStep,
-    is_exhausted,
     is_outdated,
     may_bring_save,
 )
 from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.state import ManagedNode, lifecycle_of
+from cluster_reconciler.decider.tries import is_exhausted
 from cluster_reconciler.messages import Fetched, LogicalNodeId, NodeGroupId, NotFetched
 
 

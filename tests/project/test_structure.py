@@ -1,10 +1,13 @@
 """Rules about the product's files that the import contracts in pyproject.toml cannot express."""
 
+import ast
 import re
 import tomllib
 from graphlib import CycleError, TopologicalSorter
 
 import pytest
+
+from cluster_reconciler.decider.life import Life
 
 pytestmark = pytest.mark.search
 
@@ -80,6 +83,35 @@ def test_no_module_uses_a_private_member_of_a_cluster_from_outside(modules):
     assert uses.pop(f"{PACKAGE}.actors.embedding.cluster")  # It defines the class that it uses.
     assert uses.pop(f"{PACKAGE}.actors.bench.peers_dask")  # That cluster is Dask's.
     assert {name: found for name, found in uses.items() if found} == {}
+
+
+def lines_that_set_tries(source):
+    """Return the lines of the calls that may give a `Life` a count of tries."""
+    position = Life.__struct_fields__.index("tries")
+    lines = []
+    for call in ast.walk(ast.parse(source)):
+        if isinstance(call, ast.Call):
+            name = ast.unparse(call.func).rpartition(".")[2]
+            by_name = name in {"Life", "replace"} and "tries" in [key.arg for key in call.keywords]
+            if by_name or (name == "Life" and len(call.args) > position):
+                lines.append(call.lineno)
+    return lines
+
+
+def test_only_one_module_of_the_decider_and_the_driver_sets_the_tries_of_a_life(modules):
+    # The invariants work out by themselves what they expect.
+    checked = re.compile(rf"{PACKAGE}\.(decider(?!\.invariants)|actors\.driver)")
+
+    found = {name: lines_that_set_tries(modules[name]) for name in filter(checked.match, modules)}
+
+    assert found.pop(f"{PACKAGE}.decider.tries")
+    assert {name: lines for name, lines in found.items() if lines} == {}
+
+
+def test_tries_are_found_whether_they_are_set_by_name_or_by_position():
+    source = "replace(a, tries=1)\nlife.Life(tries=1)\nLife(1, 2, 3, 4, 5, 6, 7)\nNextLife(tries=1)"
+
+    assert lines_that_set_tries(source) == [1, 2, 3]
 
 
 def test_no_module_imports_a_path_that_is_only_kept_for_earlier_releases(modules, released_paths):

@@ -6,10 +6,10 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control.run_dir import pass_waits
 from cluster_reconciler.actors.service import leaving_answer as answer
 from cluster_reconciler.actors.store import tracker
-from cluster_reconciler.decider import checkpoints
+from cluster_reconciler.decider import checkpoints, tries
 from cluster_reconciler.decider.folding import lives
 from cluster_reconciler.decider.leaving import NodeProgress, if_left
-from cluster_reconciler.decider.lives import groups, rules
+from cluster_reconciler.decider.lives import rules
 from cluster_reconciler.executors.providers.remote.machines.listing import QueueListing
 from cluster_reconciler.executors.providers.slurm.machines import SlurmMachines, SlurmProvider
 from tests.proofs.simulation.kills import with_kills
@@ -53,8 +53,7 @@ def share_nothing(put):
 
 
 def excuse_every_preemption(put):
-    for module in (groups, rules):
-        put(module, "is_excused", lambda _node, life: life.was_preempted)
+    put(tries, "is_excused", lambda _node, life: life.was_preempted)
 
 
 def go_back_without_a_failure(put):
