@@ -61,7 +61,8 @@ def suspect_after(node: ManagedNode, life: Life) -> Suspect:
     is_whole = type(life.fetch) is Fetched and life.fetch.integrity in _NEVER_SUSPECT
     if is_whole or life.has_succeeded or not lifecycle_of(node).checkpoints:
         return ""
-    has_ended = life.end is not None and life.end.cause is not EndCause.START and not life.is_setup
+    end = life.command_end
+    has_ended = end is not None and end.cause is not EndCause.START
     # A launcher such as torchrun exits with 1 when its worker is killed.  So any failure counts
     # once this try has been copied, since little work is lost by going back to that copy.
     return "machine" if has_ended and (life.was_killed or life.has_progress) else life.suspect
@@ -114,9 +115,9 @@ def has_rejected(life: Life) -> bool:
     """Return whether a command has exited with an error after starting from checkpoints that may be
     half written, and before any new save was copied.
     """
-    if not life.suspect or life.end is None:
+    if not life.suspect or life.command_end is None:
         return False
-    return not (life.is_setup or life.was_killed or life.has_succeeded or life.end.is_last)
+    return not (life.was_killed or life.has_succeeded or life.is_last_on_machine)
 
 
 def may_fall_back(node: ManagedNode) -> bool:

@@ -115,7 +115,7 @@ def _without_tries(node: ManagedNode, reason: str, now: datetime) -> ManagedNode
     if node.life is None or not lifecycle_of(node).is_job:
         return node
     # Preserve `is_last`, or the result of the stop would replace this end.
-    is_last = node.life.end is not None and node.life.end.is_last
+    is_last = node.life.is_last_on_machine
     end = Ending(EndCause.LOST, now, reason, result=JobResult.FAILED, is_last=is_last)
     return replace(node, life=tries.used_up(node, node.life, end))
 

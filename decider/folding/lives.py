@@ -239,7 +239,7 @@ def fold_off(node: ManagedNode, life: Life, now: datetime, retry: RetryPolicy) -
 def _may_have_succeeded(node: ManagedNode, life: Life) -> bool:
     """Return whether to switch a job's machine back on to find out if the job has succeeded."""
     assert life.end is not None, f"{node.record.logical_node_id}: stopped before its end"
-    if life.is_setup or not lifecycle_of(node).is_job or type(life.fetch) is NotFetched:
+    if life.is_setup or not lifecycle_of(node).is_job or life.has_lost_outputs:
         return False
     if life.end.cause is EndCause.STOPPED:
         return owes_outputs(node) or owes_result(node)
@@ -305,7 +305,7 @@ def fold_fetch(
                 lacks = lifecycle_of(node).lacking(answer.missing, answer.unwritten or ())
                 life = replace(life, lacks=lacks)
         return _counted_if_in_vain(node, life)
-    if type(life.fetch) is NotFetched:
+    if life.has_lost_outputs:
         return node  # The outputs were abandoned while this poll was running.
     if answer.done > life.fetched_most:
         life = replace(life, fetched_most=answer.done, stuck_since=now)
@@ -362,7 +362,7 @@ def fold_failed_fetch(
     """Count a failed download of the node's outputs, and keep its machine for retries until
     `fetch_timeout` has passed.
     """
-    if type(life.fetch) is NotFetched:
+    if life.has_lost_outputs:
         return node
     reason = f"its outputs cannot be fetched: {error.reason}"
     failed = count_failure(node, replace(error, reason=reason), now, retry)

@@ -232,7 +232,7 @@ def unused_host(node: ManagedNode, life: Life) -> str:
 
     Until then, the node can leave a faulty host without losing work.
     """
-    is_unused = is_live(node) and not (life.has_run or life.may_run or life.leaves or life.result)
+    is_unused = is_live(node) and life.is_machine_unused and not (life.leaves or life.result)
     return hardware_of(node) if is_unused else ""
 
 
@@ -245,6 +245,6 @@ def without_failures_on(node: ManagedNode, life: Life, hosts: Collection[str]) -
     """
     lease = node.record.lease
     is_queued = bool(lease and lease.metadata.is_free and not node.record.connection)
-    leaves = life.leaves or (is_queued and is_live(node) and not (life.has_run or life.may_run))
+    leaves = life.leaves or (is_queued and is_live(node) and life.is_machine_unused)
     setbacks = tuple(setback for setback in life.setbacks if setback.host not in hosts)
     return replace(life, setbacks=setbacks, leaves=leaves)

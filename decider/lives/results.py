@@ -12,7 +12,7 @@ from datetime import datetime
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.decider.life import JobResult, Life
+from cluster_reconciler.decider.life import JobResult, Life, LifePhase
 from cluster_reconciler.decider.lives.groups import (
     GangStep,
     is_outdated,
@@ -73,7 +73,7 @@ def results_of(
             continue
         if desired.is_cancelled(name := node.record.logical_node_id):
             cancelled[name] = Result(JobResult.CANCELLED, result_of(life).cause)
-        elif life.result is not None:
+        elif life.phase is LifePhase.CONCLUDED:
             concluded.append((node, life))
         elif not (lifecycle := lifecycle_of(node)).is_job:
             continue
