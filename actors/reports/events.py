@@ -86,11 +86,11 @@ _STEPS = {
 }
 _OF_STAGE = {stage: (_STAGE, text, _STEPS.get(stage, Step.OTHER)) for stage, text in STAGES.items()}
 _OF_STAGE[DESTROYED] = EventKind.DESTROYED, "nothing of it is left", Step.OTHER
-_WITH_CODE = frozenset({_FAILED, EventKind.SUCCEEDED, EventKind.GIVEN_UP})
+_ENDS = frozenset({_FAILED, EventKind.SUCCEEDED, EventKind.GIVEN_UP})
+"""The event kinds that carry an exit code, and that are counted for each group."""
 
 NOTED = frozenset({_FAILED, _RETRY})
 """The event kinds that the status shows as a node's latest failure."""
-_KEPT = NOTED | _WITH_CODE
 
 
 @final
@@ -191,7 +191,7 @@ def node_events(
     if new.life is not old.life and old.life is not None and new.life is not None:
         end, host = new.life.end, host_name(record) or host_name(was)
         for news in life_events(new, old.life, new.life, at, restarts):
-            code = end.exit_code if end and news.kind in _WITH_CODE else None
+            code = end.exit_code if end and news.kind in _ENDS else None
             events.append(_event(news, new, at, code, host))
         if old.life.runs and not new.life.runs:
             return events  # Its stage goes back, which is no news.
@@ -293,54 +293,63 @@ class NodeHistory:
         cause: NodeObservation | None = None,
     ) -> list[ClusterEvent]:
         """Record a node's change, and return the events that describe it."""
-        if self.provider_errors and old and new and _is_sound_answer(old, new, cause):
-            self.provider_errors.pop((new.record.group_id, new.record.desired.provider), None)
-        if (
-            old is not None
-            and new is not None
-            and new.life is old.life
-            and new.retry is old.retry
-            and new.intent is old.intent
-            and new.missing is old.missing
-            and new.bill is old.bill
-            and new.attempt == old.attempt
-        ):
-            # Most changes only take a node one step further, which leaves nothing to record.
-            if new.record is old.record:
-                return []
-            return _steps(new, old.record, at, self.restarts.get(node_id, 0))
-        if old and old.bill and old.bill.is_certain and new and new.bill is None:
-            self.add_cost(node_id, old.bill.cost(at))
         if new is None:
-            self.costs.pop(node_id, None)
-            self.failures.pop(node_id, None)
-            self.exit_codes.pop(node_id, None)
-            self.restarts.pop(node_id, None)
-        elif old is not None and (self._is_restart(old, new) or begins_again(old, new)):
+            self._forget(node_id)
+        if old is None or new is None:
+            return node_events(node_id, old, new, at)
+        if self.provider_errors and _is_sound_answer(old, new, cause):
+            self.provider_errors.pop((new.record.group_id, new.record.desired.provider), None)
+        if not _is_plain_step(old, new):
+            return self._record_change(old, new, at, cause)
+        if new.record is old.record:
+            return []
+        return _steps(new, old.record, at, self.restarts.get(node_id, 0))
+
+    def _forget(self, node_id: LogicalNodeId) -> None:
+        self.costs.pop(node_id, None)
+        self.failures.pop(node_id, None)
+        self.exit_codes.pop(node_id, None)
+        self.restarts.pop(node_id, None)
+
+    def _record_change(
+        self, old: ManagedNode, new: ManagedNode, at: datetime, cause: NodeObservation | None
+    ) -> list[ClusterEvent]:
+        """Record a change's cost, restart, failure or result, and return its events."""
+        node_id = new.record.logical_node_id
+        group = new.record.group_id
+        if old.bill and old.bill.is_certain and new.bill is None:
+            self.add_cost(node_id, old.bill.cost(at))
+        if self._is_restart(old, new) or begins_again(old, new):
             self.restarts[node_id] = self.restarts.get(node_id, 0) + 1
-            self.totals[new.record.group_id, EventKind.RESTARTED] += 1
+            self.totals[group, EventKind.RESTARTED] += 1
         events = node_events(node_id, old, new, at, self.restarts.get(node_id, 0), cause)
         for event in events:
-            if event.kind not in _KEPT or new is None:
-                continue
-            if event.kind is not _RETRY:
-                self.totals[new.record.group_id, event.kind] += 1
+            if event.kind in _ENDS:
+                self.totals[group, event.kind] += 1
             if event.kind in NOTED:
-                reason = new.retry.last_error or event.text
-                unseen = _unseen_machine(old.record) if old and event.kind is _FAILED else None
-                provider = new.record.desired.provider
-                needs_user = type(cause) is OperationFailed and cause.error.needs_user
-                self.provider_errors[new.record.group_id, provider] = EntryError(
-                    cause_of(reason),
-                    had_machine=new.life is None or not lacks_machine(new),
-                    needs_user=needs_user and new.record.connection is None,
-                )
-                self.failures[node_id] = FailureNote(
-                    at, new.attempt, reason, event.exit_code, event.host, unseen, provider
-                )
-                if event.exit_code is not None:
-                    self.exit_codes[node_id] = event.exit_code
+                self._note_failure(event, old, new, cause)
         return events
+
+    def _note_failure(
+        self, event: ClusterEvent, old: ManagedNode, new: ManagedNode, cause: NodeObservation | None
+    ) -> None:
+        """Keep a FAILED or RETRY event as the latest failure of the node and of its provider."""
+        record = new.record
+        node_id = record.logical_node_id
+        provider = record.desired.provider
+        reason = new.retry.last_error or event.text
+        needs_user = type(cause) is OperationFailed and cause.error.needs_user
+        self.provider_errors[record.group_id, provider] = EntryError(
+            cause_of(reason),
+            had_machine=new.life is None or not lacks_machine(new),
+            needs_user=needs_user and record.connection is None,
+        )
+        unseen = _unseen_machine(old.record) if event.kind is _FAILED else None
+        self.failures[node_id] = FailureNote(
+            event.at, new.attempt, reason, event.exit_code, event.host, unseen, provider
+        )
+        if event.exit_code is not None:
+            self.exit_codes[node_id] = event.exit_code
 
     def _is_restart(self, old: ManagedNode, new: ManagedNode) -> bool:
         """Return whether the node was restarted on a new machine between its `old` and `new`
@@ -353,6 +362,20 @@ class NodeHistory:
         failure, life = self.failures.get(old.record.logical_node_id), old.life
         has_failed = failure is not None and failure.attempt == old.attempt
         return has_failed or life is None or life.has_run or life.end is not None
+
+
+def _is_plain_step(old: ManagedNode, new: ManagedNode) -> bool:
+    """Return whether a change at most takes the node one step further, as most do.  That leaves
+    nothing to record.
+    """
+    return (
+        new.life is old.life
+        and new.retry is old.retry
+        and new.intent is old.intent
+        and new.missing is old.missing
+        and new.bill is old.bill
+        and new.attempt == old.attempt
+    )
 
 
 def _is_sound_answer(old: ManagedNode, new: ManagedNode, cause: NodeObservation | None) -> bool:
