@@ -23,8 +23,8 @@ from enum import Enum, auto
 
 from msgspec.structs import replace
 
+from cluster_reconciler.decider import tries
 from cluster_reconciler.decider.life import Life, Setback
-from cluster_reconciler.decider.lives.groups import is_exhausted
 from cluster_reconciler.decider.state import ManagedNode, hardware_of, is_live, lifecycle_of
 from cluster_reconciler.messages import LogicalNodeId
 from cluster_reconciler.messages.pools import is_pool
@@ -204,7 +204,7 @@ class Judge:
         lacked that rule, so replays of its traces pass `obeys_zero_retries=False`.
         """
         lifecycle = lifecycle_of(node)
-        if life.may_run or lifecycle.restart == "never" or not is_exhausted(node, life):
+        if life.may_run or lifecycle.restart == "never" or not tries.is_exhausted(node, life):
             return None
         # The command may be unsafe to repeat.  The node of a pool runs only the setup.
         if obeys_zero_retries and lifecycle.retries == 0 and not is_pool(node.record.desired):
@@ -215,8 +215,7 @@ class Judge:
         more = min(min(owed, HOSTS_MAX * lifecycle.tries) - life.returned, life.tries)
         if more <= 0:
             return None
-        life = replace(life, tries=life.tries - more, returned=life.returned + more)
-        return replace(life, result=None, verdict="", leaves=True)
+        return replace(tries.refunded(life, more), result=None, verdict="", leaves=True)
 
 
 def is_judged(node: ManagedNode) -> bool:
@@ -233,7 +232,7 @@ def unused_host(node: ManagedNode, life: Life) -> str:
 
     Until then, the node can leave a faulty host without losing work.
     """
-    is_unused = is_live(node) and not (life.has_run or life.may_run or life.leaves or life.result)
+    is_unused = is_live(node) and life.is_machine_unused and not (life.leaves or life.result)
     return hardware_of(node) if is_unused else ""
 
 
@@ -246,6 +245,6 @@ def without_failures_on(node: ManagedNode, life: Life, hosts: Collection[str]) -
     """
     lease = node.record.lease
     is_queued = bool(lease and lease.metadata.is_free and not node.record.connection)
-    leaves = life.leaves or (is_queued and is_live(node) and not (life.has_run or life.may_run))
+    leaves = life.leaves or (is_queued and is_live(node) and life.is_machine_unused)
     setbacks = tuple(setback for setback in life.setbacks if setback.host not in hosts)
     return replace(life, setbacks=setbacks, leaves=leaves)

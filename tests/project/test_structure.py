@@ -8,6 +8,8 @@ from graphlib import CycleError, TopologicalSorter
 
 import pytest
 
+from cluster_reconciler.decider.life import Life
+
 pytestmark = pytest.mark.search
 
 PACKAGE = "cluster_reconciler"
@@ -131,6 +133,35 @@ def test_a_use_of_the_driver_in_a_callback_does_not_count_as_part_of_the_setup()
     source = "def __init__(self):\n    Monitor(lambda: self.driver.state)"
 
     assert driver_users_in(source) == {"<lambda>"}
+
+
+def lines_that_set_tries(source):
+    """Return the lines of the calls that may give a `Life` a count of tries."""
+    position = Life.__struct_fields__.index("tries")
+    lines = []
+    for call in ast.walk(ast.parse(source)):
+        if isinstance(call, ast.Call):
+            name = ast.unparse(call.func).rpartition(".")[2]
+            by_name = name in {"Life", "replace"} and "tries" in [key.arg for key in call.keywords]
+            if by_name or (name == "Life" and len(call.args) > position):
+                lines.append(call.lineno)
+    return lines
+
+
+def test_only_one_module_of_the_decider_and_the_driver_sets_the_tries_of_a_life(modules):
+    # The invariants work out by themselves what they expect.
+    checked = re.compile(rf"{PACKAGE}\.(decider(?!\.invariants)|actors\.driver)")
+
+    found = {name: lines_that_set_tries(modules[name]) for name in filter(checked.match, modules)}
+
+    assert found.pop(f"{PACKAGE}.decider.tries")
+    assert {name: lines for name, lines in found.items() if lines} == {}
+
+
+def test_tries_are_found_whether_they_are_set_by_name_or_by_position():
+    source = "replace(a, tries=1)\nlife.Life(tries=1)\nLife(1, 2, 3, 4, 5, 6, 7)\nNextLife(tries=1)"
+
+    assert lines_that_set_tries(source) == [1, 2, 3]
 
 
 def test_no_module_imports_a_path_that_is_only_kept_for_earlier_releases(modules, released_paths):
