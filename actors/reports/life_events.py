@@ -10,7 +10,7 @@ from cluster_reconciler.actors.reports.reasons import cause_of, failure_news
 from cluster_reconciler.actors.system.text import counted, listed, size_text
 from cluster_reconciler.decider import JobResult, Life, ManagedNode
 from cluster_reconciler.decider.checkpoints import falls_back, has_rejected, may_fall_back
-from cluster_reconciler.decider.life import Ending
+from cluster_reconciler.decider.life import RUNNING, Ending
 from cluster_reconciler.decider.lives.results import result_of
 from cluster_reconciler.decider.state import copies_folder, is_live, is_unread, lifecycle_of
 from cluster_reconciler.decider.tries import is_exhausted
@@ -26,7 +26,7 @@ def begins_again(old: ManagedNode, new: ManagedNode) -> bool:
     was, now = old.life, new.life
     if was is None or now is None or not was.has_run:
         return False
-    return now.runs and not was.runs and not now.is_setup
+    return now.phase is RUNNING and not was.runs
 
 
 def leaves_unused(node: ManagedNode) -> bool:

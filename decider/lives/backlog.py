@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.decider.addresses import address_of
 from cluster_reconciler.decider.folding.failures import is_rental
+from cluster_reconciler.decider.life import CONCLUDED
 from cluster_reconciler.decider.lives.groups import Condition, Groups
 from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.retry import later
@@ -151,7 +152,7 @@ def lacks_machine(task: ManagedNode) -> bool:
     if (has_begun or task.record.connection) and not life.is_misplaced:
         return False
     is_ordered = is_rental(task) or (task.bill is not None and task.bill.is_certain)
-    return not is_ordered and life.result is None
+    return not is_ordered and life.phase is not CONCLUDED
 
 
 def _is_in_scheduler_queue(task: ManagedNode) -> bool:

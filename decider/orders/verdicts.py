@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from cluster_reconciler.decider.life import Life
+from cluster_reconciler.decider.life import RUNNING, Life
 from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.state import ManagedNode, is_live, lifecycle_of
 from cluster_reconciler.messages import (
@@ -60,7 +60,7 @@ def is_late(
 def needs_verdict(node: ManagedNode) -> bool:
     """Return whether the node is a service whose command is starting, and has not joined."""
     is_starting = node.active_bootstrap is not None and node.record.swactor is None
-    is_command = node.life is None or (node.life.runs and not node.life.is_setup)
+    is_command = node.life is None or node.life.phase is RUNNING
     return is_starting and is_command and is_live(node) and not lifecycle_of(node).is_job
 
 

@@ -16,6 +16,7 @@ from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.runtime.provenance import Provenance
 from cluster_reconciler.actors.system.text import one_line
 from cluster_reconciler.decider import ManagedNode
+from cluster_reconciler.decider.life import RUNNING
 from cluster_reconciler.decider.state import copies_folder, life_of, lifecycle_of
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.capabilities import by_kind
@@ -81,7 +82,7 @@ class RunCheckpoints:
     def _start_of(self, node: ManagedNode) -> _Start | None:
         record = node.record
         life = life_of(node)
-        if not lifecycle_of(node).checkpoints or life.is_setup or not life.runs:
+        if not lifecycle_of(node).checkpoints or life.phase is not RUNNING:
             return None
         identity = identity_in(record.run_id, record.logical_node_id, node.attempt)
         return (identity, life.number) if record.desired.provider in self._providers else None

@@ -24,6 +24,7 @@ from cluster_reconciler.actors.records.live_copy import Interrupted, LiveCopy, f
 from cluster_reconciler.actors.records.summary import read_summary
 from cluster_reconciler.actors.system.text import one_line
 from cluster_reconciler.decider import ManagedNode
+from cluster_reconciler.decider.life import RUNNING
 from cluster_reconciler.decider.state import life_of, lifecycle_of, outputs_folder
 from cluster_reconciler.executors.capabilities import by_kind
 from cluster_reconciler.executors.origins import Listing, names_in
@@ -58,7 +59,7 @@ class _Job:
 def _key_of(node: ManagedNode) -> object:
     """Return what identifies the job's live files, or None if its command does not run."""
     life, lifecycle = node.life, node.record.desired.boot.lifecycle
-    if not (life and lifecycle and life.runs) or life.is_setup:
+    if not (life and lifecycle and life.phase is RUNNING):
         return None
     return node.attempt, life.number, lifecycle.summary, lifecycle.outputs_to
 
