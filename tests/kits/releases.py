@@ -29,7 +29,7 @@ def released_build(commit, repository=HERE):
 
     Without the commit the test is skipped, but in CI it fails.
     """
-    full_id = _full_id(commit, repository)
+    full_id = full_id_of(commit, repository)
     if full_id is None:
         why = f"the commit {commit} is not in this clone; fetch the full history"
         if os.environ.get("CI") or os.environ.get("REQUIRE_SERVICES"):
@@ -48,7 +48,7 @@ def released_build(commit, repository=HERE):
 
 def unpack(commit, folder, repository=HERE):
     """Write a build into a new folder and return that, or None if the commit is missing."""
-    if _full_id(commit, repository) is None:
+    if full_id_of(commit, repository) is None:
         return None
     parts = "actors", "decider", "executors", "messages"
     archive = subprocess.check_output(["git", "-C", repository, "archive", commit, *parts])
@@ -69,7 +69,8 @@ def build_of_process(pid):
     return None
 
 
-def _full_id(commit, repository):
+def full_id_of(commit, repository=HERE):
+    """Return the full id of a commit, or None if this clone lacks it."""
     if not (repository / ".git").exists():
         return None
     words = ["git", "-C", repository, "rev-parse", "--quiet", "--verify", f"{commit}^{{commit}}"]

@@ -111,6 +111,10 @@ PROOFS = {
         "jobs that list free, queueing, paid and broken providers, with kills, budgets and edits",
         "tests.proofs.simulation --lists --seeds 2000 --first SEED --workers N",
     ),
+    "release-traces": Proof(
+        "simulated lives that 0.7.0 has recorded replay as equal",
+        "tests.proofs.release_traces --workers N",
+    ),
     "days": Proof(
         "a user's days of edits, starts, kills and moves, with real local jobs",
         "tests.proofs.days --first SEED",

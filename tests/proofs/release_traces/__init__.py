@@ -1,0 +1,1 @@
+"""Traces that a release has recorded of its own simulations, replayed by the present code."""
