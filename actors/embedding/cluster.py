@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Literal, Self, Unpack, cast
 from cluster_reconciler.actors.embedding.in_memory import start_in_memory
 from cluster_reconciler.actors.runtime.arguments import (
     FileOptions,
+    checked_trace_limit,
     is_judged_by_host,
     refuse_wrong_parts,
 )
@@ -61,6 +62,7 @@ class Cluster(RunningCluster):
         retry: RetryPolicy | None = None,
         swarm: SwarmSource | None = None,
         trace: Path | str | None = None,
+        trace_limit: int | None = None,
         drain_timeout: timedelta | float = DRAIN_TIMEOUT,
         safety_tick: timedelta | float = SAFETY_TICK,
         lease_check: timedelta | float = LEASE_CHECK,
@@ -81,6 +83,7 @@ class Cluster(RunningCluster):
             providers: all providers that this shape or any later shape uses.
             swarm: tracks which nodes are alive; the default is a heartbeat listener on 127.0.0.1.
             trace: a file that records every message that the cluster handles, for `replay`.
+            trace_limit: the size in bytes at which the trace ends, with a warning.
             drain_timeout: how long `close` waits for the nodes; the default grows with `stop_time`.
             safety_tick: how often an idle cluster rechecks that its nodes match the shape.
             lease_check: how often providers are asked whether the machines still exist.
@@ -103,6 +106,7 @@ class Cluster(RunningCluster):
         settings = ClusterSettings(
             retry=retry or RetryPolicy(),
             trace=trace,
+            trace_limit=checked_trace_limit(trace_limit),
             drain_timeout=duration("drain_timeout", drain_timeout),
             # With 0, a thread would spin.
             safety_tick=duration("safety_tick", safety_tick, above=timedelta(0)),

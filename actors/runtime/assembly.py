@@ -126,6 +126,7 @@ class ClusterSettings(Struct, frozen=True):
     reclaim_leftovers: bool = False
     on_event: Receiver | None = None
     host_judges: bool = False
+    trace_limit: int | None = None
     records: RunStore | None = None
     """The name and the place under which jobs are recorded, if not those of the store."""
 
@@ -291,6 +292,7 @@ class Assembly:
             check_invariants=settings.check_invariants,
             inherited=resumed.first.inherited if resumed else None,
             host_judges=settings.host_judges,
+            limit=settings.trace_limit,
         )
 
     def _resume(self, resumed: Resumed, now: datetime) -> StoreWriter:

@@ -2,7 +2,8 @@
 
 A background thread computes the checksums, encodes the lines and writes them without syncing, so a
 killed process loses its last lines.  A trace never has gaps: if writing fails or is too slow, the
-trace ends, one error is logged, and the driver continues.
+trace ends, one error is logged, and the driver continues.  At its size limit it ends with a whole
+line and one warning.
 
 A message waits twice: to be encoded (`WAITING_MAX`), and for the disk (`BYTES_MAX`).  Only the
 second limit ends the trace.  The first one is also reached when a busy driver leaves the thread too
@@ -123,6 +124,7 @@ class TraceWriter:
         redact: called with each configuration and message; what it returns is written instead.
         inherited: the state taken over from an earlier reconciler; it is not redacted.
         host_judges: whether services become ready only by the embedding program's verdict.
+        limit: the most bytes that the file may have, or None.  The header is written in any case.
 
     Raises:
         OSError: the file cannot be opened, or it exists and is not a trace.
@@ -142,8 +144,12 @@ class TraceWriter:
         redact: Callable[[object], object] | None = None,
         inherited: Inherited | None = None,
         host_judges: bool = False,
+        limit: int | None = None,
     ) -> None:
         self.path = path
+        self._limit = limit
+        self._size = 0
+        """The bytes that have been queued for the file."""
         self._redact = redact
         self._waiting: deque[tuple[bytes, Handled]] = deque()
         self._waiting_bytes = 0
@@ -192,7 +198,7 @@ class TraceWriter:
         )
         _encode_into(header, self._line)
         self._chain.close(self._line)
-        self._send(bytes(self._line))
+        self._queue(bytes(self._line))
 
     def recording(self) -> TraceRecording:
         """Return an object that collects what the driver does, and adds it to this trace."""
@@ -201,7 +207,7 @@ class TraceWriter:
     def add(self, message: object, handled: Handled) -> None:
         """Queue one handled message for writing.
 
-        This never raises, and does nothing after `close` or a failed write.
+        This never raises, and does nothing once the trace has ended.
         """
         if self._has_ended:
             return
@@ -318,10 +324,27 @@ class TraceWriter:
         return self._line
 
     def _send(self, lines: bytes) -> None:
+        """Queue the encoded lines that fit the size limit, and stop tracing if some do not.
+
+        The caller holds the lock.
+        """
+        if self._limit is None or self._size + len(lines) <= self._limit:
+            self._queue(lines)
+            return
+        room = max(0, self._limit - self._size)
+        if whole := lines[: lines.rfind(b"\n", 0, room) + 1]:
+            self._queue(whole)
+        if not self._has_ended:
+            self._end()
+            text = "trace {} ends here, at its limit of {} bytes; the run goes on"
+            logger.warning(text, self.path, self._limit)
+
+    def _queue(self, lines: bytes) -> None:
         """Queue encoded lines for writing, or stop tracing if the disk has fallen too far behind.
 
         The caller holds the lock.
         """
+        self._size += len(lines)
         if self._has_ended or self._lines.put(lines, len(lines)):
             return
         self._lines.put(ENDED, size=0)
