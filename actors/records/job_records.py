@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import partial
+from itertools import chain
 
 from msgspec.structs import replace
 
@@ -215,19 +216,35 @@ class JobRecords:
         added = self._take_added(desired)
         judged |= added
         self._settled.difference_update(added)
+        if is_over or not self._has_observed:
+            groups = set(self._nodes)
         if desired is not self.desired:
-            self._settled.clear()
+            affected = self._affected_by(desired)
+            judged |= affected
+            self._settled.difference_update(affected)
         if is_over or desired is not self.desired or not self._has_observed:
             self.desired = desired
             self._steps = {}
             self._has_observed = True
             self._follow_cancellations()
-            groups = set(self._nodes)
         for group in groups:
             judged |= self._nodes[group]
         unsettled = [node for name, node in judged.items() if name not in self._settled]
         for name, account in accounts_of(unsettled, desired, until).items():
             self._follow(judged[name], account, is_over=is_over)
+
+    def _affected_by(self, new: ExpandedShape) -> dict[LogicalNodeId, ManagedNode]:
+        """Return the known jobs whose records may change if `new` replaces the present shape.
+
+        A job that is in neither shape was judged when it left, and a long run has thousands of
+        those.  Only the empty shape of a shutdown bears on them.
+        """
+        old = self.desired
+        jobs = chain.from_iterable(known.items() for known in self._nodes.values())
+        if not (old.shape.groups and new.shape.groups):
+            return dict(jobs)
+        names = {*old.nodes, *old.stopped, *new.nodes, *new.stopped}
+        return {name: node for name, node in jobs if name in names}
 
     def _follow(self, node: ManagedNode, account: JobAccount, *, is_over: bool) -> None:
         """Bring the record of the node's task up to date with its present `account`."""

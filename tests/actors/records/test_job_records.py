@@ -10,7 +10,7 @@ from cluster_reconciler.actors.records import job_records
 from cluster_reconciler.actors.records.format import StartRecord
 from cluster_reconciler.actors.records.job_records import JobRecords
 from cluster_reconciler.executors.origins import Origin
-from tests.kits.decider.lives_kit import World, job
+from tests.kits.decider.lives_kit import World, grid, job
 
 NOW = datetime.now(UTC)
 
@@ -76,3 +76,62 @@ def test_records_share_what_they_were_made_from_only_if_it_is_equal(done):
 
     _, second, third = done.records.latest.values()
     assert second.made_from is first.made_from and third.made_from == other
+
+
+class Sweep:
+    """A matrix whose rows are replaced, and its records."""
+
+    def __init__(self):
+        self.world = World(grid("first", retries=0))
+        self.driver = self.world.cluster._driver
+        origin = Origin(ids=(), run="r", run_id=7, node="g-0", attempt=1, fetched_at=NOW)
+        start = StartRecord(id="s", run="r", began_at=NOW)
+        self.records = JobRecords(
+            start, self.driver.desired, Mock(return_value=origin), lambda at: at
+        )
+        self._seen = {}
+
+    def observe(self, *, is_over=False):
+        """Pass on the changed nodes, and return the names of those that were judged."""
+        nodes = dict(self.driver.state.nodes)
+        changed = [(node, None) for name, node in nodes.items() if self._seen.get(name) != node]
+        self._seen = nodes
+        with patch.object(job_records, "accounts_of", wraps=job_records.accounts_of) as judge:
+            self.records.observe(changed, self.driver.desired, self.world.now, is_over=is_over)
+        return {node.record.logical_node_id for node in judge.call_args.args[0]}
+
+    def run(self, *values, code=0):
+        """Replace the rows, let the new tasks end, and return what the new shape had judged."""
+        self.world.change(grid(*values, retries=0))
+        judged = self.observe()
+        self.world.exit(*self.world.running, code=code)
+        self.observe()
+        return judged
+
+    @property
+    def outcomes(self):
+        return {record.values["x"]: record.outcome for record in self.records.latest.values()}
+
+
+@pytest.mark.parametrize(("code", "outcome"), [(0, "succeeded"), (1, "failed")])
+def test_new_rows_do_not_have_the_former_jobs_judged_again_and_their_records_stay(code, outcome):
+    sweep = Sweep()
+    for value in "abcde":
+        sweep.run(value, code=code)
+
+    judged = sweep.run("f", code=code)
+    sweep.observe(is_over=True)
+
+    assert judged == {"g-5", "g-6"}
+    assert sweep.outcomes == dict.fromkeys("abcdef", outcome)
+
+
+def test_a_former_row_that_returns_with_another_command_loses_its_success():
+    sweep = Sweep()
+    for value in "abc":
+        sweep.run(value)
+
+    sweep.world.change(grid("a", command="other"))
+    sweep.observe()
+
+    assert sweep.outcomes == {"a": "stopped", "b": "succeeded", "c": "succeeded"}
