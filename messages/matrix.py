@@ -7,7 +7,7 @@ checkpoint of another.
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import chain
+from itertools import chain, compress, count
 from zlib import crc32
 
 from msgspec import Struct
@@ -88,7 +88,7 @@ def extended(known: Rows, rows: Rows) -> Rows:
     """Return a sweep's `known` parameter combinations, followed by the new ones in `rows`."""
     if not known or known == rows:  # This is usual, and much quicker for a long table.
         return tuple(known or rows)
-    seen = set(map(identity_of, known))
+    seen = {identity_of(known[index]) for index in _candidates(known, rows)}
     return (*known, *(row for row in rows if identity_of(row) not in seen))
 
 
@@ -97,7 +97,19 @@ def indexes_in(known: Rows, rows: Rows) -> list[int]:
     if known == rows:
         return [*range(len(known))]
     wanted = set(map(identity_of, rows))
-    return [index for index, row in enumerate(known) if identity_of(row) in wanted]
+    return [index for index in _candidates(known, rows) if identity_of(known[index]) in wanted]
+
+
+def _candidates(known: Rows, rows: Rows) -> Iterable[int]:
+    """Return the indexes of the `known` rows that may be among `rows`, in ascending order.
+
+    After many replacements most known rows are former ones.  A value that none of `rows` has rules
+    such a row out, much faster than its identity would.
+    """
+    if len(known) <= 2 * len(rows):
+        return range(len(known))
+    values = {value for row in rows for value in row.values()}
+    return compress(count(), map(values.issuperset, map(dict.values, known)))
 
 
 def variables_in(text: str) -> list[str]:
