@@ -7,7 +7,7 @@ Every waiting node says what it waits for and until when, and the counts add up 
 from collections import Counter
 from collections.abc import Collection, Mapping
 from datetime import datetime, timedelta
-from itertools import chain, filterfalse
+from itertools import filterfalse
 from typing import Literal
 
 from msgspec import Struct
@@ -311,10 +311,12 @@ def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
     `held_back`, `exhausted` and `requeue_at` are from the latest plan.  The five mappings give the
     run's history.  `groups` saves counting the jobs again.  `unlisted` tasks are only counted.
     """
-    listed_state, wanted = _without(unlisted, state, desired)
+    retired = groups.retired if groups else set()
+    hidden = retired.union(*unlisted.values())
+    listed_state, wanted = _without(hidden, state, desired)
     shown = _shown(listed_state, wanted, desired, now)
     repairs = Counter(n.record.group_id for n in listed_state.nodes.values() if n.under_repair)
-    only = {*shown, *listed_state.nodes} if unlisted else None
+    only = {*shown, *listed_state.nodes} if hidden else None
     lives = LifeStatuses(state, desired, now, costs or {}, groups, only)
     changes, order = Changes(state, desired, now), StopOrder.of(listed_state, now)
 
@@ -393,13 +395,13 @@ def job_status(
 
 
 def _without(
-    unlisted: Unlisted, state: ClusterState, desired: ExpandedShape
+    hidden: set[LogicalNodeId], state: ClusterState, desired: ExpandedShape
 ) -> tuple[ClusterState, list[LogicalNodeId]]:
-    """Return the state and the desired nodes without the unlisted tasks.
+    """Return the state and the desired nodes without the unlisted and the retired tasks.
 
     Those have no machine to repair, stop or bill.
     """
-    is_hidden = frozenset(chain.from_iterable(unlisted.values())).__contains__
+    is_hidden = hidden.__contains__
     nodes = {name: state.nodes[name] for name in filterfalse(is_hidden, state.nodes)}
     return replace(state, nodes=nodes), [*filterfalse(is_hidden, desired.nodes)]
 
