@@ -186,6 +186,12 @@ PROOFS = {
     "job-costs": Proof("what gangs and the plans of jobs cost", "tests.proofs.job_costs"),
     "call-costs": Proof("calls of functions, in turns with submitit", "tests.proofs.call_costs"),
     "query-costs": Proof("what a look at a large sweep costs", "tests.proofs.query_costs"),
+    "replaced-rows": Proof(
+        "what a task costs a host after many replaced rows", "tests.proofs.replaced_rows"
+    ),
+    "release-costs": Proof(
+        "planning, converging and `status`, in turns with 0.7.0", "tests.proofs.release_costs"
+    ),
     "local-costs": Proof(
         "local nodes and tasks, in turns with supervisord, GNU parallel and Snakemake",
         "tests.proofs.local_costs",

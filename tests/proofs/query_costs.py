@@ -20,6 +20,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -118,11 +119,11 @@ def seconds_of(run, *words):
     return time.monotonic() - began
 
 
-def status_and_version(program, options, done, rounds, *, is_late):
-    """Return how long `status` of a running sweep takes, and how long `--version` does."""
-    tasks, more = options.tasks, OUTPUTS * options.outputs
+@contextmanager
+def running_sweep(program, tasks, done, more="", *, is_late):
+    """Yield a function that runs a subcommand beside a sweep.  `program` is a list of words."""
     with tempfile.TemporaryDirectory() as folder:
-        run = partial(in_project(folder), program)
+        run = partial(in_project(folder), *program)
         if is_late:
             write_sweep(folder, 1, done, more)
             run("up", "--quiet")
@@ -133,10 +134,17 @@ def status_and_version(program, options, done, rounds, *, is_late):
             while f"{done} of {tasks} jobs succeeded, 2 running" not in (said := run("status")):
                 time.sleep(2)
             assert not re.search("stale|not checked", said), said
-            measures = (partial(seconds_of, run, word) for word in ("status", "--version"))
-            return in_turns(rounds, *measures)
+            yield run
         finally:
             run("down", "--quiet")
+
+
+def status_and_version(program, options, done, rounds, *, is_late):
+    """Return how long `status` of a running sweep takes, and how long `--version` does."""
+    more = OUTPUTS * options.outputs
+    with running_sweep([program], options.tasks, done, more, is_late=is_late) as run:
+        measures = (partial(seconds_of, run, word) for word in ("status", "--version"))
+        return in_turns(rounds, *measures)
 
 
 def hold_and_pause(program, tasks):
