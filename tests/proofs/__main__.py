@@ -111,6 +111,10 @@ PROOFS = {
         "jobs that list free, queueing, paid and broken providers, with kills, budgets and edits",
         "tests.proofs.simulation --lists --seeds 2000 --first SEED --workers N",
     ),
+    "release-traces": Proof(
+        "simulated lives that 0.7.0 has recorded replay as equal",
+        "tests.proofs.release_traces --workers N",
+    ),
     "days": Proof(
         "a user's days of edits, starts, kills and moves, with real local jobs",
         "tests.proofs.days --first SEED",
@@ -182,6 +186,12 @@ PROOFS = {
     "job-costs": Proof("what gangs and the plans of jobs cost", "tests.proofs.job_costs"),
     "call-costs": Proof("calls of functions, in turns with submitit", "tests.proofs.call_costs"),
     "query-costs": Proof("what a look at a large sweep costs", "tests.proofs.query_costs"),
+    "replaced-rows": Proof(
+        "what a task costs a host after many replaced rows", "tests.proofs.replaced_rows"
+    ),
+    "release-costs": Proof(
+        "planning, converging and `status`, in turns with 0.7.0", "tests.proofs.release_costs"
+    ),
     "local-costs": Proof(
         "local nodes and tasks, in turns with supervisord, GNU parallel and Snakemake",
         "tests.proofs.local_costs",
