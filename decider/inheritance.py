@@ -84,7 +84,7 @@ class InheritedNode(Struct, frozen=True, gc=False, omit_defaults=True):
     """How many of the node's machines in a row were unusable."""
 
 
-class Inherited(Struct, frozen=True, omit_defaults=True):
+class Inherited(Struct, frozen=True, gc=False, omit_defaults=True):
     """The state that a restarted reconciler carries over from the previous process, such as its
     nodes and their restart counts.
 

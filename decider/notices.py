@@ -24,21 +24,21 @@ from cluster_reconciler.messages import (
 
 
 @final
-class ShapeWanted(Struct, frozen=True):
+class ShapeWanted(Struct, frozen=True, gc=False, tag=True):
     """The caller has declared this shape."""
 
     shape: ClusterShape
 
 
 @final
-class Ordered(Struct, frozen=True):
+class Ordered(Struct, frozen=True, gc=False, tag=True):
     """The caller has given this order."""
 
     order: OrderNodes
 
 
 @final
-class MovesOrdered(Struct, frozen=True):
+class MovesOrdered(Struct, frozen=True, gc=False, tag=True):
     """The set of the nodes that must move to another machine has changed."""
 
     new: tuple[LogicalNodeId, ...]
@@ -47,21 +47,21 @@ class MovesOrdered(Struct, frozen=True):
 
 
 @final
-class MatrixAbandoned(Struct, frozen=True):
+class MatrixAbandoned(Struct, frozen=True, gc=False, tag=True):
     """An open matrix is closed, because its client has been silent for its `idle_timeout`."""
 
     group: NodeGroupId
 
 
 @final
-class PoolEnlarged(Struct, frozen=True):
+class PoolEnlarged(Struct, frozen=True, gc=False, tag=True):
     """A group with `reuse` may rent a machine in place of a stopped one that does not start."""
 
     group: NodeGroupId
 
 
 @final
-class PinReleased(Struct, frozen=True):
+class PinReleased(Struct, frozen=True, gc=False, tag=True):
     """A job that had kept its earlier settings has failed, and runs again with the latest."""
 
     node: LogicalNodeId
@@ -73,19 +73,19 @@ ShapeNotice = ShapeWanted | Ordered | MovesOrdered | MatrixAbandoned | PoolEnlar
 
 
 @final
-class JobOvertaken(Struct, frozen=True):
+class JobOvertaken(Struct, frozen=True, gc=False, tag=True):
     """The job runs again, because a job in its `after` has changed."""
 
 
 @final
-class PresumptionFailed(Struct, frozen=True):
+class PresumptionFailed(Struct, frozen=True, gc=False, tag=True):
     """The job runs again, because the repeat of `earlier` may have given other files."""
 
     earlier: LogicalNodeId
 
 
 @final
-class HostLeft(Struct, frozen=True):
+class HostLeft(Struct, frozen=True, gc=False, tag=True):
     """The job leaves its host, either unused or with refunded tries."""
 
     was: Life
@@ -94,7 +94,7 @@ class HostLeft(Struct, frozen=True):
 
 
 @final
-class TriesRefunded(Struct, frozen=True):
+class TriesRefunded(Struct, frozen=True, gc=False, tag=True):
     """The task gets tries back, because another provider does better."""
 
     was: Life
@@ -102,7 +102,7 @@ class TriesRefunded(Struct, frozen=True):
 
 
 @final
-class ProviderLeft(Struct, frozen=True):
+class ProviderLeft(Struct, frozen=True, gc=False, tag=True):
     """The waiting task leaves its provider."""
 
     provider: ProviderKind
@@ -116,21 +116,21 @@ NodeNotice = JobOvertaken | PresumptionFailed | HostLeft | TriesRefunded | Provi
 
 
 @final
-class BudgetSpent(Struct, frozen=True):
+class BudgetSpent(Struct, frozen=True, gc=False, tag=True):
     """The run stops, because it has nearly reached `budget.total`."""
 
     account: Account
 
 
 @final
-class RentalsEnded(Struct, frozen=True):
+class RentalsEnded(Struct, frozen=True, gc=False, tag=True):
     """Only the free providers go on, because the run has nearly reached `budget.total`."""
 
     account: Account
 
 
 @final
-class HostAvoided(Struct, frozen=True):
+class HostAvoided(Struct, frozen=True, gc=False, tag=True):
     """A host gets no more jobs of a group."""
 
     host: str
@@ -141,7 +141,7 @@ class HostAvoided(Struct, frozen=True):
 
 
 @final
-class HostCleared(Struct, frozen=True):
+class HostCleared(Struct, frozen=True, gc=False, tag=True):
     """An avoided host gets the group's jobs again."""
 
     host: str
@@ -149,7 +149,7 @@ class HostCleared(Struct, frozen=True):
 
 
 @final
-class GatheringChanged(Struct, frozen=True):
+class GatheringChanged(Struct, frozen=True, gc=False, tag=True):
     """A gang's wait for its missing machines has entered another phase."""
 
     group: RunNodeGroupSpec
@@ -162,7 +162,7 @@ class GatheringChanged(Struct, frozen=True):
 
 
 @final
-class ProviderSetAside(Struct, frozen=True):
+class ProviderSetAside(Struct, frozen=True, gc=False, tag=True):
     """A listed provider gets no more tasks of a job."""
 
     provider: ProviderKind
@@ -172,7 +172,7 @@ class ProviderSetAside(Struct, frozen=True):
 
 
 @final
-class ProviderCleared(Struct, frozen=True):
+class ProviderCleared(Struct, frozen=True, gc=False, tag=True):
     """A provider that was set aside gets the job's tasks again."""
 
     provider: ProviderKind

@@ -6,6 +6,7 @@ neither the state nor the shape itself, and calls no provider.
 
 from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
+from typing import NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -17,7 +18,7 @@ from cluster_reconciler.decider.state import ClusterState, ManagedNode
 from cluster_reconciler.messages import LogicalNodeId, NodeObserved, RetryPolicy
 
 
-class Situation(Struct, frozen=True):
+class Situation(NamedTuple):
     """Holds all that a rule may read."""
 
     state: ClusterState
@@ -37,7 +38,7 @@ class Situation(Struct, frozen=True):
         """Return the situation as it will be with these nodes.  This copies the table of nodes."""
         changed = {node.record.logical_node_id: node for node in nodes}
         state = replace(self.state, nodes=self.state.nodes | changed)
-        return replace(self, state=state, count_groups=Groups.of)
+        return self._replace(state=state, count_groups=Groups.of)
 
 
 class NodeRevision(Struct, frozen=True, gc=False):
@@ -48,7 +49,7 @@ class NodeRevision(Struct, frozen=True, gc=False):
     """What the user should hear about the node, beyond the events of the change itself."""
 
 
-class ShapeOffer(Struct, frozen=True, gc=False):
+class ShapeOffer(NamedTuple):
     """A valid shape that is to replace the desired one, by the rules in `orders/shapes.py`."""
 
     desired: ExpandedShape
@@ -58,7 +59,7 @@ class ShapeOffer(Struct, frozen=True, gc=False):
     """Whether the jobs that have begun keep their settings, as `apply --no-restart` asks."""
 
 
-class Revision(Struct, frozen=True, gc=False, kw_only=True):
+class Revision(NamedTuple):
     """The changes that a rule has decided.  The driver commits them in the order of the fields."""
 
     state: ClusterState | None = None

@@ -514,7 +514,7 @@ class _Present(NamedTuple):
                 yield AfterStep(name, "dropped")
 
 
-class _RecordedJobs(Struct, frozen=True):
+class _RecordedJobs(NamedTuple):
     """The jobs that a run has had so far, from which `assess` judges one group after another."""
 
     last: Mapping[TaskKey, JobRecord]

@@ -4,7 +4,7 @@ A rule that wants another shape returns a `ShapeOffer`.  The driver accepts it i
 `with_pins`, `take_in` and `switch`.
 """
 
-from collections.abc import Collection, Container, Iterable, Mapping
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from datetime import timedelta
 
 from msgspec.structs import replace
@@ -14,7 +14,7 @@ from cluster_reconciler.decider.life import Life
 from cluster_reconciler.decider.lives.gathering import after_change
 from cluster_reconciler.decider.lives.overtaken import marked, overtaken
 from cluster_reconciler.decider.lives.pins import due_latest_code, repinned
-from cluster_reconciler.decider.notices import JobOvertaken, ShapeWanted
+from cluster_reconciler.decider.notices import JobOvertaken, ShapeNotice, ShapeWanted
 from cluster_reconciler.decider.plan import ExpandedShape, expand_shape
 from cluster_reconciler.decider.revision import (
     UNCHANGED,
@@ -159,7 +159,7 @@ def take_in(
     return Revision(state=state, arrivals=[*arrivals.values()], costs=costs)
 
 
-def switch(situation: Situation, desired: ExpandedShape) -> Revision:
+def switch(situation: Situation, desired: ExpandedShape, causes: Sequence[ShapeNotice]) -> Revision:
     """Make `desired` the shape, and mark the jobs that must run again because of it."""
     nodes = situation.state.nodes
     revision = grow(situation, desired)
@@ -168,7 +168,7 @@ def switch(situation: Situation, desired: ExpandedShape) -> Revision:
     for name in overtaken(nodes, situation.desired, desired):
         node = renewed.get(name, nodes[name])
         repeated.append(NodeRevision(replace(node, life=marked(node.life)), JobOvertaken()))
-    return replace(revision, nodes=[*revision.nodes, *repeated])
+    return revision._replace(notices=causes, nodes=[*revision.nodes, *repeated])
 
 
 def grow(situation: Situation, desired: ExpandedShape) -> Revision:

@@ -7,8 +7,8 @@ every index, so a replay gets the same.
 """
 
 from collections.abc import Collection
+from typing import NamedTuple
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.consequences import fold_fairly
@@ -25,7 +25,7 @@ from cluster_reconciler.decider.state import ManagedNode, life_of
 from cluster_reconciler.messages import NodeObservation
 
 
-class PolicySteps(Struct, frozen=True):
+class PolicySteps(NamedTuple):
     """The steps that a planning cycle takes besides its plan, each in order."""
 
     before_plan: tuple[Rule, ...] = ()

@@ -71,9 +71,9 @@ class BudgetPolicy:
         is_doubt_new_or_over = bool(account.doubt) != bool(old.account.doubt)
         revision = Revision(state=state, replan=[*state.nodes] if is_doubt_new_or_over else ())
         if step is BudgetStep.STOP:
-            return _stopping(revision, replace(situation, state=state))
+            return _stopping(revision, situation._replace(state=state))
         if step is BudgetStep.GIVE_UP and (situation.is_draining or account.prices):
-            return replace(revision, reports=_abandoned_outputs(state))
+            return revision._replace(reports=_abandoned_outputs(state))
         return revision
 
     def close_paid_providers(self, situation: Situation) -> Revision:
@@ -142,10 +142,10 @@ def _stopping(revision: Revision, situation: Situation) -> Revision:
     shape = situation.desired.shape
     state = stopped_in_time(situation.state, shape, situation.now, situation.is_draining)
     if state.account.used_up and not situation.is_draining:
-        return replace(revision, state=state, notices=[BudgetSpent(state.account)], drains=True)
+        return revision._replace(state=state, notices=[BudgetSpent(state.account)], drains=True)
     if shape.groups:
-        return replace(revision, state=state, notices=[RentalsEnded(state.account)])
-    return replace(revision, state=state)
+        return revision._replace(state=state, notices=[RentalsEnded(state.account)])
+    return revision._replace(state=state)
 
 
 def _abandoned_outputs(state: ClusterState) -> list[NodeObserved]:

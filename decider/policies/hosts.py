@@ -21,7 +21,9 @@ from cluster_reconciler.messages import LogicalNodeId, NodeAttemptId, NodeGroupI
 from cluster_reconciler.messages.pools import is_pool, served_by
 
 
-class _Avoided(Struct, frozen=True):
+class _Avoided(Struct, frozen=True, gc=False):
+    """Records why and since when a group avoids a host."""
+
     verdict: HostAvoided
     since: NodeAttemptId
     """The id of the first attempt created after the group began to avoid the host.  Attempts from

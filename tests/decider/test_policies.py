@@ -49,7 +49,7 @@ def test_open_matrices_close_when_their_clients_have_been_silent_and_the_next_se
     policy = matrices.MatrixPolicy()
     assert policy.close_abandoned(situation).wake_at == T0 + minute
 
-    revision = policy.close_abandoned(replace(situation, now=T0 + minute))
+    revision = policy.close_abandoned(situation._replace(now=T0 + minute))
 
     assert revision.offer.desired.open == ("c",)
     assert [*revision.offer.notices] == [MatrixAbandoned("a"), MatrixAbandoned("b")]
@@ -100,7 +100,7 @@ def test_a_tasks_arrival_ends_its_machines_series_of_unusable_rentals(excuses, e
     situation = situation_of(world).with_nodes([replace(world.node("g.pool-0"), failed_rentals=2)])
     state = replace(situation.state, rules=Rules(excuses_rentals=excuses))
 
-    revision = count_turn(replace(situation, state=state), replace(task, life=Life()), task)
+    revision = count_turn(situation._replace(state=state), replace(task, life=Life()), task)
 
     assert revised(revision)["g.pool-0"].failed_rentals == expected
 

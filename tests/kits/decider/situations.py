@@ -1,7 +1,5 @@
 """Builds what a rule reads, to call it without a driver."""
 
-from msgspec.structs import replace
-
 from cluster_reconciler.actors.testing.words import NO_JITTER, T0
 from cluster_reconciler.decider import ClusterState, expand_shape
 from cluster_reconciler.decider.revision import Situation
@@ -9,7 +7,7 @@ from cluster_reconciler.decider.revision import Situation
 
 def empty(shape, **fields):
     """A cluster that wants this shape, and has no node yet."""
-    return replace(Situation(ClusterState(), expand_shape(shape), T0, NO_JITTER), **fields)
+    return Situation(ClusterState(), expand_shape(shape), T0, NO_JITTER)._replace(**fields)
 
 
 def situation_of(world):
