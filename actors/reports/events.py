@@ -299,7 +299,16 @@ class NodeHistory:
             return node_events(node_id, old, new, at)
         if self.provider_errors and _is_sound_answer(old, new, cause):
             self.provider_errors.pop((new.record.group_id, new.record.desired.provider), None)
-        if not _is_plain_step(old, new):
+        # Most changes only take a node one step further, which leaves nothing to record.
+        is_plain_step = (
+            new.life is old.life
+            and new.retry is old.retry
+            and new.intent is old.intent
+            and new.missing is old.missing
+            and new.bill is old.bill
+            and new.attempt == old.attempt
+        )
+        if not is_plain_step:
             return self._record_change(old, new, at, cause)
         if new.record is old.record:
             return []
@@ -362,20 +371,6 @@ class NodeHistory:
         failure, life = self.failures.get(old.record.logical_node_id), old.life
         has_failed = failure is not None and failure.attempt == old.attempt
         return has_failed or life is None or life.has_run or life.end is not None
-
-
-def _is_plain_step(old: ManagedNode, new: ManagedNode) -> bool:
-    """Return whether a change at most takes the node one step further, as most do.  That leaves
-    nothing to record.
-    """
-    return (
-        new.life is old.life
-        and new.retry is old.retry
-        and new.intent is old.intent
-        and new.missing is old.missing
-        and new.bill is old.bill
-        and new.attempt == old.attempt
-    )
 
 
 def _is_sound_answer(old: ManagedNode, new: ManagedNode, cause: NodeObservation | None) -> bool:
