@@ -27,7 +27,8 @@ class DriverView:
 
     A table is copied with `dict(table)`, which cannot meet a change.  CPython does it in one C
     call that reuses the stored hashes, so no Python code, and thus no other thread, runs meanwhile.
-    A loop over the table, or `[*table.items()]`, has no such guarantee.
+    Without the GIL, that call locks the table.  A loop over the table, or `[*table.items()]`, has
+    no such guarantee.
     """
 
     __slots__ = ("_driver",)

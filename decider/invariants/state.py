@@ -67,7 +67,7 @@ def check_plan(
     same = (observed.nodes, desired.nodes, desired.shape.limits) == (nodes, specs, limits)
     _check_inputs_kept(same)
     _check_same_plan(plan, again)
-    if desired.provider_lists:
+    if desired.provider_lists or observed.backlogs:
         observed = with_room(observed, desired, Groups.of(observed, desired, now), now)
     check_actions(observed, desired, now, plan)
 

@@ -98,7 +98,8 @@ def with_room(
 ) -> ClusterState:
     """Return the state with the room of each job that lists providers, for the plan at `now`.
 
-    In a driver's cycle the policy has just found it.  Any other caller's state lacks it.
+    In a driver's cycle the policy has just found it.  Any other caller's state lacks it.  Only the
+    policy starts the clock of an entry's `wait`, moves tasks and sets entries aside.
     """
     known = observed.backlogs
     if not (known or desired.provider_lists):

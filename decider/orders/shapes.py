@@ -1,7 +1,7 @@
 """Decides whether a new shape is accepted, and what it does to the nodes that exist.
 
 A rule that wants another shape returns a `ShapeOffer`.  The driver accepts it in the steps
-`with_pins`, `take_in` and `switch`.
+`with_pins`, `take_in`, `ListPolicy.resume` for the providers that it has edited, and `switch`.
 """
 
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence

@@ -51,7 +51,7 @@ class Policies:
         self.gangs = GangPolicy()
         self.lists = ListPolicy()
         self._has_work = False
-        """Whether the cluster has had a budget or a node with lives, or has inherited a state."""
+        """Whether the cluster has had a budget or a group with lives, or has inherited a state."""
         self._steps = PolicySteps(
             before_plan=(
                 self.budget.follow_rentals,

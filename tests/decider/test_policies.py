@@ -86,10 +86,16 @@ def test_a_job_that_has_not_used_its_machine_leaves_a_host_that_has_turned_out_t
     assert change.notice == HostLeft(Life(), Life(leaves=True), "a")
 
 
-def test_a_pool_avoids_no_host_before_any_task_has_run():
-    world = World(job(count=2, reuse=True, parallel=1, setup="prepare"))
+def test_a_pools_machines_avoid_a_host_only_once_its_tasks_have_failed_there():
+    tasks = job(count=9, reuse=True, parallel=3, setup="prepare")
+    world = Fleet(tasks, fails=lambda _index, host: host == "a")
+    machine = world.node("g.pool-0")
+    hosts = world.cluster._driver.policies.hosts
+    assert hosts.avoided_by(machine, world.cluster.state) == frozenset()
 
-    assert Policies().hosts.avoided_by(world.node("g.pool-0"), world.cluster.state) == frozenset()
+    world.work()
+
+    assert hosts.avoided_by(machine, world.cluster.state) == {"a"}
 
 
 @pytest.mark.parametrize(("excuses", "expected"), [(True, 0), (False, 2)], ids=["today", "0.4.0"])

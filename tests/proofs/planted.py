@@ -75,10 +75,10 @@ def _queue_no_cycle(right, driver, *values):
     return answer
 
 
-def _insert_without_cycle(right, driver, action, now):
+def _insert_without_cycle(right, driver, action):
     if isinstance(action, Insert | Restart):
-        return _queue_no_cycle(right, driver, action, now)
-    return right(driver, action, now)
+        return _queue_no_cycle(right, driver, action)
+    return right(driver, action)
 
 
 def _lose_cycles(_right, driver, *, by_tick=False):

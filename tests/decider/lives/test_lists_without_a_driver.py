@@ -2,7 +2,7 @@
 
 import pytest
 
-from cluster_reconciler.actors.testing.words import shape
+from cluster_reconciler.actors.testing.words import T0, group, shape
 from cluster_reconciler.decider import (
     ClusterState,
     IncrementalReconciler,
@@ -11,6 +11,7 @@ from cluster_reconciler.decider import (
     expand_shape,
     reconcile,
 )
+from cluster_reconciler.decider.state import Backlog
 from tests.kits.decider.lives_kit import job
 from tests.kits.decider.several_providers import Several, entry, sweep
 
@@ -71,6 +72,13 @@ def test_a_plan_from_a_drivers_state_follows_an_edit_of_the_list(planner):
 
     assert placed(with_a_third) == ["memory"]
     assert placed(without_a_list) == ["memory"] * 3
+
+
+@both_planners
+def test_the_backlog_of_a_job_that_has_become_a_service_holds_up_nothing(planner):
+    state = ClusterState(backlogs={"g": Backlog()})
+
+    assert placed(planner(state, shape(group()), T0)) == ["memory"]
 
 
 def test_the_public_check_accepts_a_first_plan_with_a_list():
