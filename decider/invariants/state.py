@@ -7,6 +7,8 @@ the checks in tests, and when their caller asks for it.  See "What always holds"
 from collections.abc import Mapping
 from datetime import datetime
 
+from msgspec.structs import replace
+
 from cluster_reconciler.decider.convergence import is_converged
 from cluster_reconciler.decider.invariants.addresses import must_end
 from cluster_reconciler.decider.invariants.change import check_change
@@ -68,7 +70,9 @@ def check_plan(
     _check_inputs_kept(same)
     _check_same_plan(plan, again)
     if desired.provider_lists or observed.backlogs:
-        observed = with_room(observed, desired, Groups.of(observed, desired, now), now)
+        observed, changes_at = with_room(observed, desired, Groups.of(observed, desired, now), now)
+        if changes_at is not None:  # The checks know only the deadlines of nodes.
+            plan = replace(plan, requeue_at=reconcile(observed, desired, now).requeue_at)
     check_actions(observed, desired, now, plan)
 
 

@@ -95,23 +95,26 @@ def advance(
 
 def with_room(
     observed: ClusterState, desired: ExpandedShape, groups: Groups, now: datetime
-) -> ClusterState:
-    """Return the state with the room of each job that lists providers, for the plan at `now`.
+) -> tuple[ClusterState, datetime | None]:
+    """Return the state with the room of each job that lists providers, and when that may change.
 
-    In a driver's cycle the policy has just found it.  Any other caller's state lacks it.  Only the
-    policy starts the clock of an entry's `wait`, moves tasks and sets entries aside.
+    In a driver's cycle the policy has just found the room, and sets the timer itself.  Any other
+    caller's state lacks it.  Only the policy stores since when tasks wait, moves tasks and sets
+    entries aside.
     """
     known = observed.backlogs
     if not (known or desired.provider_lists):
-        return observed
+        return observed, None
     has_all_jobs = known.keys() == desired.provider_lists.keys()
     if has_all_jobs and all(backlog.room is not None for backlog in known.values()):
-        return observed
-    backlogs = {
-        name: _Survey(known.get(name, Backlog()), name, groups, observed, desired, now).backlog()
-        for name in desired.provider_lists
-    }
-    return replace(observed, backlogs=backlogs)
+        return observed, None
+    backlogs = {}
+    moments: list[datetime] = []
+    for name in desired.provider_lists:
+        survey = _Survey(known.get(name, Backlog()), name, groups, observed, desired, now)
+        backlogs[name] = survey.backlog()
+        moments += (moment for moment in survey.moments() if moment > now)
+    return replace(observed, backlogs=backlogs), min(moments, default=None)
 
 
 def without_standstill(backlog: Backlog, span: timedelta) -> Backlog:

@@ -1,5 +1,7 @@
 """The public planners place the tasks of a job that lists providers as a driver does."""
 
+from datetime import timedelta
+
 import pytest
 
 from cluster_reconciler.actors.testing.words import T0, group, shape
@@ -75,6 +77,21 @@ def test_a_plan_from_a_drivers_state_follows_an_edit_of_the_list(planner):
 
 
 @both_planners
+def test_a_plan_names_the_time_at_which_an_entrys_wait_is_over(planner):
+    tasks = sweep(3, entry("desk", 1), entry("lab", 2, wait=60))
+    world = Several(tasks, desk=9, lab=9)
+    opens_at = world.now + timedelta(seconds=60)
+    world.run(10)
+    state = world.cluster.state
+
+    early = planner(state, shape(tasks), world.now)
+    due = planner(state, shape(tasks), opens_at)
+
+    assert (placed(early), early.requeue_at) == ([], opens_at)
+    assert placed(due) == ["lab", "lab"]
+
+
+@both_planners
 def test_the_backlog_of_a_job_that_has_become_a_service_holds_up_nothing(planner):
     state = ClusterState(backlogs={"g": Backlog()})
 
@@ -82,10 +99,10 @@ def test_the_backlog_of_a_job_that_has_become_a_service_holds_up_nothing(planner
 
 
 def test_the_public_check_accepts_a_first_plan_with_a_list():
-    desired = expand_shape(shape(sweep(6, entry("desk", 1), entry("lab", 2))))
-    now = Several(job()).now
-    plan = reconcile(ClusterState(), desired, now)
+    entries = entry("desk", 1), entry("lab", 2), entry("spot", wait=60)
+    desired = expand_shape(shape(sweep(6, *entries)))
+    plan = reconcile(ClusterState(), desired, T0)
 
-    check_plan(ClusterState(), desired, now, plan)
+    check_plan(ClusterState(), desired, T0, plan)
 
     assert plan.held_back == ("g-3", "g-4", "g-5")
