@@ -78,9 +78,10 @@ def test_pods_that_kueue_will_never_admit_are_replaced(project):
 
     project.up()
 
-    project.says("Kueue will never admit its pod")
-    first = {*project.cluster.pods()}
-    project.cluster.until(lambda: {*project.cluster.pods()} - first)
+    # then the first pods fail, and so do those that replace them
+    cause = "Kueue will never admit its pod, which has joined a pod group that was over"
+    project.says(f"{cause} (restart 1 ")
+    project.says(f"{cause} (restart 2 ")
 
 
 @proof
