@@ -1,9 +1,7 @@
 """Quotes user input in error messages, and suggests corrections for misspelt words."""
 
 import json
-from collections.abc import Iterable
-
-from cluster_reconciler.messages.text import some as some  # noqa: PLC0414
+from collections.abc import Iterable, Sequence
 
 
 def printable(text: str) -> str:
@@ -24,6 +22,15 @@ def quoted(text: str) -> str:
     """Return the text in double quotes: on one line, shortened, and safe for a terminal."""
     written = json.dumps(shortened(text), ensure_ascii=False)
     return printable(written.replace("\\\\", "\\"))
+
+
+def some(names: Sequence[str], most: int = 5, between: str = ", ") -> str:
+    """Join the first few names, and say how many more there are."""
+    more = len(names) - most
+    if more <= 0:
+        return between.join(names)
+    rest = f" and {more} more" if between == ", " else f" (and {more} more)"
+    return between.join(names[:most]) + rest
 
 
 def shortened(text: str, length: int = 60) -> str:

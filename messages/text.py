@@ -1,17 +1,15 @@
-"""Joins names for the texts of errors and events."""
+"""Joins names for the decider's errors.
+
+`executors/text.py` does so too, and must not import this package, which is slow to load.
+"""
 
 from collections.abc import Sequence
 
-
-def some(names: Sequence[str], most: int = 5, between: str = ", ") -> str:
-    """Join the first few names, and say how many more there are."""
-    more = len(names) - most
-    if more <= 0:
-        return between.join(names)
-    rest = f" and {more} more" if between == ", " else f" (and {more} more)"
-    return between.join(names[:most]) + rest
+_NAMED_MAX = 3
 
 
 def listed(names: Sequence[str]) -> str:
     """Format the first three names, followed by the number of remaining ones."""
-    return some(names, 3)
+    more = len(names) - _NAMED_MAX
+    first = ", ".join(names[:_NAMED_MAX])
+    return f"{first} and {more} more" if more > 0 else first

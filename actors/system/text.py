@@ -1,7 +1,9 @@
 """Formats text for messages: on one line, of limited length, and safe for a terminal."""
 
+from collections.abc import Sequence
+
 from cluster_reconciler.executors.text import printable as printable  # noqa: PLC0414
-from cluster_reconciler.messages.text import listed as listed  # noqa: PLC0414
+from cluster_reconciler.executors.text import some
 
 REASON_LENGTH_MAX = 500
 """The most characters shown of a failure reason, which may include a node's last output."""
@@ -15,6 +17,11 @@ def one_line(text: str, length_max: int = REASON_LENGTH_MAX) -> str:
 def joined_lines(text: str) -> str:
     """Join the text's non-blank lines with ` | `, and escape control characters."""
     return printable(" | ".join(line for line in text.splitlines() if line.strip()))
+
+
+def listed(names: Sequence[str]) -> str:
+    """Format the first three names, followed by the number of remaining ones."""
+    return some(names, 3)
 
 
 def counted(number: int, noun: str) -> str:

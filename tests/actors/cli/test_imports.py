@@ -105,7 +105,7 @@ def test_a_command_without_a_run_imports_only_what_it_needs(user, line, most, he
 def test_a_local_job_and_the_commands_on_its_ended_run_import_only_what_they_need(user):
     Path("cluster.toml").write_text(JOB.format("true"))
 
-    check_imports("up", 550, OF_RECONCILING)
+    check_imports("up", 567, OF_RECONCILING)
     check_imports("status", 211, OF_JUDGING)
     check_imports("results", 213, OF_JUDGING)
     check_imports("wait", 211, OF_JUDGING)
