@@ -311,12 +311,10 @@ def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
     `held_back`, `exhausted` and `requeue_at` are from the latest plan.  The five mappings give the
     run's history.  `groups` saves counting the jobs again.  `unlisted` tasks are only counted.
     """
-    retired = groups.retired if groups else set()
-    hidden = retired.union(*unlisted.values())
-    listed_state, wanted = _without(hidden, state, desired)
+    listed_state, wanted, has_hidden = _without(unlisted, groups, state, desired)
     shown = _shown(listed_state, wanted, desired, now)
     repairs = Counter(n.record.group_id for n in listed_state.nodes.values() if n.under_repair)
-    only = {*shown, *listed_state.nodes} if hidden else None
+    only = {*shown, *listed_state.nodes} if has_hidden else None
     lives = LifeStatuses(state, desired, now, costs or {}, groups, only)
     changes, order = Changes(state, desired, now), StopOrder.of(listed_state, now)
 
@@ -395,15 +393,17 @@ def job_status(
 
 
 def _without(
-    hidden: set[LogicalNodeId], state: ClusterState, desired: ExpandedShape
-) -> tuple[ClusterState, list[LogicalNodeId]]:
+    unlisted: Unlisted, groups: Groups | None, state: ClusterState, desired: ExpandedShape
+) -> tuple[ClusterState, list[LogicalNodeId], bool]:
     """Return the state and the desired nodes without the unlisted and the retired tasks.
 
-    Those have no machine to repair, stop or bill.
+    Those have no machine to repair, stop or bill.  The last item says whether there are any.
     """
+    retired = groups.retired if groups else set()
+    hidden = retired.union(*unlisted.values())
     is_hidden = hidden.__contains__
     nodes = {name: state.nodes[name] for name in filterfalse(is_hidden, state.nodes)}
-    return replace(state, nodes=nodes), [*filterfalse(is_hidden, desired.nodes)]
+    return replace(state, nodes=nodes), [*filterfalse(is_hidden, desired.nodes)], bool(hidden)
 
 
 def _unobserved(

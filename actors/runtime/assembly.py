@@ -187,15 +187,7 @@ class Assembly:
             lambda identity: self._over.put(identity, size=0),
             settings.retry.stable_after,
         )
-        self.driver = Driver(
-            shape,
-            settings.retry,
-            first_attempt=takeover.first_attempt,
-            check_invariants=settings.check_invariants,
-            providers=frozenset(provider.kind for provider in providers),
-            paid=paid_among(providers),
-            host_judges=settings.host_judges,
-        )
+        self.driver = _new_driver(shape, providers, settings, takeover)
         self.actor = DriverActor(self._system, self.driver, self.host, self._handled, self._wall)
         self.view = DriverView(self.driver)
         self._faults = ProviderFaults(self.clock, self.host.happened)
@@ -750,3 +742,20 @@ def _withdrawals_for(view: DriverView, providers: Sequence[Provider]) -> "Withdr
     from cluster_reconciler.actors.runtime.monitors import withdrawals  # noqa: PLC0415
 
     return withdrawals.Withdrawals(view, providers)
+
+
+def _new_driver(
+    shape: ClusterShape,
+    providers: Sequence[Provider],
+    settings: ClusterSettings,
+    takeover: Takeover,
+) -> Driver:
+    return Driver(
+        shape,
+        settings.retry,
+        first_attempt=takeover.first_attempt,
+        check_invariants=settings.check_invariants,
+        providers=frozenset(provider.kind for provider in providers),
+        paid=paid_among(providers),
+        host_judges=settings.host_judges,
+    )
