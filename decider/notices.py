@@ -95,10 +95,25 @@ class HostLeft(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class TriesRefunded(Struct, frozen=True, gc=False, tag=True):
-    """The task gets tries back, because another provider does better."""
+    """The task gets tries back, because another provider does better.  Only 0.7.0 did this."""
 
     was: Life
     now: Life
+
+
+@final
+class FailedOver(Struct, frozen=True, gc=False, tag=True):
+    """The task gets all its tries again, on providers where it has not failed."""
+
+    failed_on: tuple[str, ...]
+    goes_to: tuple[ProviderKind, ...]
+
+
+@final
+class CalledBack(Struct, frozen=True, gc=False, tag=True):
+    """The task stops waiting for the providers of its failover, and gets a last try on any."""
+
+    awaited: tuple[ProviderKind, ...]
 
 
 @final
@@ -110,7 +125,15 @@ class ProviderLeft(Struct, frozen=True, gc=False, tag=True):
     """The state of the provider's entry once the task has left."""
 
 
-NodeNotice = JobOvertaken | PresumptionFailed | HostLeft | TriesRefunded | ProviderLeft
+NodeNotice = (
+    JobOvertaken
+    | PresumptionFailed
+    | HostLeft
+    | TriesRefunded
+    | FailedOver
+    | CalledBack
+    | ProviderLeft
+)
 
 # -- what a policy has found ----------------------------------------------------------------------
 

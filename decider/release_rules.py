@@ -31,6 +31,10 @@ class Rules(Struct, frozen=True, gc=False):
     """A preempted job without tries fails only once its fetch has brought no new save.  In 0.6.0 it
     failed at once.
     """
+    fails_over: bool = True
+    """`ListPolicy` runs the jobs that list providers.  The rules of 0.7.0 are in the replay's own
+    `actors/trace/old_lists`.
+    """
 
 
 CURRENT_RULES = Rules()

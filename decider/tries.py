@@ -5,7 +5,9 @@
 | a command or a setup fails, or a wall time loses the job's work | goes up by one |
 | the job exits with one of its `final_exit_codes`, or gets no usable machine | reaches the limit |
 | the machine corrects a recorded failure, or a rental is lost before the command | goes back |
-| a host or a provider is blamed | goes down by the tries used there |
+| a host is blamed | goes down by the tries used there |
+| the task fails over to other providers | is zero |
+| it has waited for those in vain | leaves one try |
 | the job has saved and was then preempted | goes down by one at the next start |
 | the node gets another machine | stays |
 | a pool's machine gets a task, or the node starts over with a new `Life` | is zero |
@@ -50,7 +52,12 @@ def on_last_try(node: ManagedNode, life: Life) -> Life:
 
     The setbacks are forgotten, so that no host can be blamed for a refund.
     """
-    return replace(life, tries=max(life.tries, lifecycle_of(node).tries - 1), setbacks=())
+    return replace(with_one_left(node, life), setbacks=())
+
+
+def with_one_left(node: ManagedNode, life: Life) -> Life:
+    """Leave the job a single try."""
+    return replace(life, tries=max(life.tries, lifecycle_of(node).tries - 1))
 
 
 def used_up(node: ManagedNode, life: Life, end: Ending) -> Life:
@@ -76,6 +83,12 @@ def restored(life: Life, earlier: Life, end: Ending | None) -> Life:
 def refunded(life: Life, count: int) -> Life:
     """Give back `count` tries that the job has used on hosts that may be at fault."""
     return replace(life, tries=life.tries - count, returned=life.returned + count)
+
+
+def renewed(life: Life) -> Life:
+    """Give a task all its tries again, to use on another provider."""
+    # Missing outputs have used no try, but `returned` must show that the task runs again.
+    return replace(life, tries=0, returned=life.returned + max(1, life.tries))
 
 
 def reset(life: Life) -> Life:
@@ -112,6 +125,8 @@ def carried(old: Life, new: Life) -> Life:
         returned=old.returned,
         setbacks=old.setbacks,
         provider_setbacks=old.provider_setbacks,
+        goes_to=old.goes_to,
+        waited_in_vain=old.waited_in_vain,
         preemptions=old.preemptions,
         was_preempted=old.was_preempted,
         has_progress=old.has_progress,
@@ -132,5 +147,7 @@ def carried_to_start(old: Life, new: Life, count: int) -> Life:
         returned=old.returned,
         setbacks=old.setbacks,
         provider_setbacks=old.provider_setbacks,
+        goes_to=old.goes_to,
+        waited_in_vain=old.waited_in_vain,
         preemptions=old.preemptions + old.was_preempted,
     )

@@ -4,11 +4,12 @@ Several of them say only that something may have changed: a cycle then looks at 
 """
 
 from datetime import timedelta
+from enum import StrEnum, auto
 from typing import Literal, final
 
 from msgspec import Struct
 
-from cluster_reconciler.messages.ids import LogicalNodeId, NodeAttemptId, NodeGroupId
+from cluster_reconciler.messages.ids import LogicalNodeId, NodeAttemptId, NodeGroupId, ProviderKind
 from cluster_reconciler.messages.observations import NodeObservation
 from cluster_reconciler.messages.outcomes import ExecutorResult
 from cluster_reconciler.messages.shape import ClusterShape
@@ -144,6 +145,24 @@ class SafetyTick(Struct, frozen=True, gc=False, tag=True):
     """
 
 
+class Room(StrEnum):
+    """Says whether a provider would give a task a machine now."""
+
+    FREE = auto()
+    FULL = auto()
+    UNKNOWN = auto()
+    """Only a request would show it."""
+
+
+@final
+class RoomSeen(Struct, frozen=True, gc=False, tag=True):
+    """The result of a look at a provider in a job's list, which has reserved and rented nothing."""
+
+    group: NodeGroupId
+    provider: ProviderKind
+    room: Room
+
+
 DriverMessage = (
     UpdateDesired
     | OrderNodes
@@ -154,4 +173,5 @@ DriverMessage = (
     | RunPass
     | DeadlineDue
     | SafetyTick
+    | RoomSeen
 )

@@ -39,7 +39,7 @@ from cluster_reconciler.decider import (
     ManagedNode,
     ReconcilePlan,
 )
-from cluster_reconciler.decider.lives.backlog import lacks_machine
+from cluster_reconciler.decider.lives.entries import lacks_machine
 from cluster_reconciler.decider.state import (
     ACTIVE,
     DELETING,

@@ -9,6 +9,8 @@ from cluster_reconciler.actors.reports.gangs import gang_news
 from cluster_reconciler.actors.reports.hosts import why_avoided, why_leaving
 from cluster_reconciler.actors.reports.money import why_rentals_end, why_stopped
 from cluster_reconciler.actors.reports.provider_changes import (
+    why_called_back,
+    why_failed_over,
     why_moved,
     why_refunded,
     why_set_aside,
@@ -45,6 +47,10 @@ def _about_node(notice: notices.NodeNotice) -> str:
             return why_leaving(was, now, host)
         case notices.TriesRefunded(was, now):
             return why_refunded(was, now)
+        case notices.FailedOver():
+            return why_failed_over(notice)
+        case notices.CalledBack():
+            return why_called_back(notice)
         case notices.ProviderLeft(provider, availability):
             return why_moved(provider, availability)
         case _:

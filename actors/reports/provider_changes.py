@@ -4,7 +4,7 @@ import shlex
 
 from cluster_reconciler.actors.system.text import listed
 from cluster_reconciler.decider import Life
-from cluster_reconciler.decider.notices import ProviderSetAside
+from cluster_reconciler.decider.notices import CalledBack, FailedOver, ProviderSetAside
 from cluster_reconciler.decider.state import Availability
 from cluster_reconciler.messages.money import RENTALS_MAX
 
@@ -24,10 +24,21 @@ def why_refunded(was: Life, now: Life) -> str:
     return f"gets {tries}, because it has failed on {names} and another provider does better"
 
 
+def why_failed_over(notice: FailedOver) -> str:
+    """Return why a task that had no try left runs again, and where."""
+    targets = " or ".join(notice.goes_to)
+    return f"has failed on {listed(notice.failed_on)}, so it gets new tries on {targets}"
+
+
+def why_called_back(notice: CalledBack) -> str:
+    """Return why a task stops waiting for the providers of its failover."""
+    return f"has got no machine on {listed(notice.awaited)}, so it gets a last try on any provider"
+
+
 def why_set_aside(notice: ProviderSetAside) -> str:
     """Return why a provider gets no more tasks of a job, and how to undo that."""
     if notice.tasks:
-        why = f"{listed(sorted(notice.tasks))} failed there, and another provider does better"
+        why = f"{listed(sorted(notice.tasks))} failed there"
     else:
         why = f"{RENTALS_MAX} machines in a row were unusable"
     way = f"`hosts resume {shlex.quote(notice.provider)}` lets it back in"

@@ -11,7 +11,7 @@ from msgspec import Struct
 from cluster_reconciler.actors.reports.waits import ShownWait, wait_for_named
 from cluster_reconciler.decider import ClusterState, ExpandedShape
 from cluster_reconciler.decider.addresses import address_of
-from cluster_reconciler.decider.lives.backlog import lacks_machine
+from cluster_reconciler.decider.lives.entries import lacks_machine
 from cluster_reconciler.decider.state import SET_ASIDE, Availability, Backlog, EntryState, has_slot
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.messages import (

@@ -19,8 +19,9 @@ from cluster_reconciler.actors.runtime.orders import refuse_if_spent
 from cluster_reconciler.actors.runtime.snapshots import Edit
 from cluster_reconciler.decider import JobResult, ManagedNode, RetryPolicy
 from cluster_reconciler.decider.lives.results import results_of
+from cluster_reconciler.decider.state import TrackRecord
 from cluster_reconciler.executors.provider import Provider
-from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeGroupId
+from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeGroupId, ProviderKind
 from cluster_reconciler.messages.money import Spend
 
 
@@ -151,9 +152,13 @@ class ClusterInternals:
         return sorted({group.provider for group in groups if group.group_id in avoiding})
 
     def is_set_aside(self, provider: str) -> bool:
-        """Return whether a job avoids this entry of its list, because tasks have failed there."""
-        backlogs = self.view.backlogs.values()
-        return any(provider in b.failing | b.doubted | b.suspect for b in backlogs)
+        """Return whether failures or a vain visit may keep tasks from this entry of a list."""
+        name = ProviderKind(provider)
+        for backlog in self.view.backlogs.values():
+            record = backlog.records.get(name, TrackRecord())
+            if record.has_failure or record.is_unusable or name in backlog.visits:
+                return True
+        return False
 
     def moment(self, status: Callable[[], ClusterStatus]) -> BeforeDrain:
         """Return a snapshot of the cluster: its desired shape, its nodes and the result of

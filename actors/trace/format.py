@@ -96,6 +96,7 @@ class TraceHeader(Struct, frozen=True, tag="header"):
     renews_returning_code: bool = False
     excuses_rentals: bool = False
     awaits_saves: bool = False
+    fails_over: bool = False
 
     @property
     def rules(self) -> Rules:

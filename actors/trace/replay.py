@@ -37,6 +37,7 @@ from cluster_reconciler.actors.trace.format import (
     TraceLine,
     TraceTorn,
 )
+from cluster_reconciler.actors.trace.old_lists.policy import OldListPolicy
 from cluster_reconciler.actors.trace.reader import TraceItem
 from cluster_reconciler.decider import ClusterState, ManagedNode
 from cluster_reconciler.messages import (
@@ -112,6 +113,7 @@ class Replay:
             check_invariants=header.check_invariants,
             check_plans=not quick,
             rules=header.rules,
+            lists=None if header.rules.fails_over else OldListPolicy(),
             paid=header.paid,
             host_judges=header.host_judges,
         )

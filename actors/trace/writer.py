@@ -66,6 +66,7 @@ from cluster_reconciler.messages import (
     NodeAttemptId,
     NodeObserved,
     OrderNodes,
+    RoomSeen,
     RunPass,
     SafetyTick,
     Trigger,
@@ -99,7 +100,7 @@ CLOSE_S = 1.0
 
 _MESSAGES = frozenset(
     {DeadlineDue, Drain, ExecutorResult, NodeObserved, RunPass, SafetyTick, Trigger}
-    | {OrderNodes, UpdateDesired, UpdateRetry, KeepResults, AddRows, StatusQuery}
+    | {OrderNodes, UpdateDesired, UpdateRetry, KeepResults, AddRows, RoomSeen, StatusQuery}
 )
 _WITHOUT_FIELDS: dict[type, bytes] = {
     kind: _encode(kind()) for kind in (RunPass, SafetyTick, Trigger)

@@ -11,6 +11,7 @@ from cluster_reconciler.decider.state import (
     Backlog,
     ClusterState,
     ManagedNode,
+    TrackRecord,
     has_slot,
     is_live,
     life_of,
@@ -32,12 +33,14 @@ def check_placements(
         new = Counter(action.desired.provider for action in own)
         passed_over: list[ProviderKind] = []
         backlog = observed.backlogs[name]
+        fresh = {action.desired.provider for action in own if action.node not in backlog.assigned}
         for entry in desired.lives[name].providers:
             provider = entry.provider
             held = [task for task in tasks if task.record.desired.provider == provider]
-            if new[provider]:
+            if provider in fresh:
                 assert not passed_over, f"{name}: asks {provider} before {passed_over}"
-                _check_is_open(entry, backlog, now)
+            if new[provider]:
+                _check_is_open(entry, backlog, now, is_fresh=provider in fresh)
                 _check_limit(entry, held, new[provider])
             has_room = entry.parallel is None or len(held) + new[provider] < entry.parallel
             if has_room and backlog.entries[provider].availability is Availability.OPEN:
@@ -51,13 +54,21 @@ def _check_start(action: Insert | Restart, observed: ClusterState, desired: Expa
     entry = desired.provider_lists[spec.group_id].get(spec.provider)
     is_listed = entry is not None and (spec.shape, spec.boot) == (entry.shape, entry.boot)
     assert is_listed, f"{action.node}: lacks the listed settings of {spec.provider}"
+    if isinstance(action, Restart) and action.cause != "change":
+        targets = life_of(observed.nodes[action.node]).goes_to
+        assert not targets or spec.provider in targets, f"{action.node}: is bound for {targets}"
 
 
-def _check_is_open(entry: ListedProvider, backlog: Backlog, now: datetime) -> None:
+def _check_is_open(
+    entry: ListedProvider, backlog: Backlog, now: datetime, *, is_fresh: bool
+) -> None:
     has_waited = backlog.since is not None and later(backlog.since, entry.wait) <= now
     assert has_waited or not entry.wait, f"{entry.provider}: is asked before its wait"
     availability = backlog.entries[entry.provider].availability
     may_be_asked = availability in {Availability.OPEN, Availability.FULL}
+    if availability is Availability.FAILING:
+        until = backlog.records.get(entry.provider, TrackRecord()).set_aside_until
+        may_be_asked = not is_fresh or (until is not None and until <= now)
     assert may_be_asked, f"{entry.provider}: is asked although it is {availability}"
 
 

@@ -1,54 +1,96 @@
-"""Finds the providers in a job's list that do not work, and keeps them from failing its tasks.
+"""Keeps track of where a job's tasks succeed and fail, and sets failing providers aside.
 
 A broken provider is always free, so it would take the whole queue.  It shows in one of two ways:
 
-- Commands or setups fail there.  The rules of `hosts.py` judge that, with each provider taken as
-  one host, and refund the tries.  The evidence is in the tasks' lives, so it survives a takeover.
+- `STRIKES` tasks in a row fail there and nowhere else.  That proves little, since the rows of a
+  sweep differ.  So it pauses for as long as it has been failing, and then gets one task.  The
+  evidence is in the tasks' lives, so it survives a takeover.
 - A task gets `RENTALS_MAX` unusable machines in a row.  With one provider that fails the task.
   Here it sets the provider aside instead, unless no other is left.
 
 A success on the provider clears it of both, and so do an edit of its settings and `hosts resume`.
+For the tasks that have failed, see `failover.py`.
 """
 
-from bisect import bisect, insort
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from bisect import bisect, bisect_left, insort
+from collections import defaultdict
+from collections.abc import Collection
 from datetime import datetime
+from operator import itemgetter
 
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.folding.lives import HOST_FAULTS, with_setback
-from cluster_reconciler.decider.life import Life
-from cluster_reconciler.decider.lives.backlog import lacks_machine
-from cluster_reconciler.decider.lives.hosts import STRIKES, Judge
+from cluster_reconciler.decider.life import Life, Setback
+from cluster_reconciler.decider.lives.hosts import STRIKES
 from cluster_reconciler.decider.plan import ExpandedShape
-from cluster_reconciler.decider.state import ManagedNode, life_of, lifecycle_of
+from cluster_reconciler.decider.retry import END_OF_TIME, later
+from cluster_reconciler.decider.state import (
+    ManagedNode,
+    TrackRecord,
+    life_of,
+    lifecycle_of,
+    owes_outputs,
+)
 from cluster_reconciler.messages import EndCause, LogicalNodeId, ProviderKind
 from cluster_reconciler.messages.shape import first_node
 from cluster_reconciler.messages.spec_changes import SpecChange, change_between
 
+# -- one task -------------------------------------------------------------------------------------
+
+
+def has_own_failure(life: Life) -> bool:
+    """Return whether the command or setup has failed by itself, and not by losing its machine."""
+    end = life.end
+    return end is not None and end.cause in HOST_FAULTS and not (end.is_last or life.lacks)
+
+
+def has_final_exit(task: ManagedNode) -> bool:
+    """Return whether the command has exited with one of its `final_exit_codes`."""
+    life = life_of(task)
+    end = life.command_end
+    if end is None or end.cause is not EndCause.EXIT or end.is_last:
+        return False
+    return end.exit_code in lifecycle_of(task).final_exit_codes
+
+
+def has_shown_success(task: ManagedNode) -> bool:
+    """Return whether the task has succeeded.  With `require_outputs`, only its fetch shows that."""
+    life = life_of(task)
+    if not life.has_succeeded or life.lacks:
+        return False
+    return not (
+        lifecycle_of(task).require_outputs and (owes_outputs(task) or life.has_lost_outputs)
+    )
+
 
 def with_provider_setback(old: ManagedNode, new: ManagedNode) -> ManagedNode:
-    """Return `new` with a failure noted for its provider, if the task has just lost a try."""
+    """Return `new` with a failure noted for its provider, if the task has just failed there."""
+    was = life_of(old)
     life = life_of(new)
-    end = life.end
-    if end is None or life.tries <= life_of(old).tries:
-        return new
-    if end.is_last or end.cause not in HOST_FAULTS:
-        return new
-    is_own_exit = end.cause is EndCause.EXIT and not life.is_setup
-    if is_own_exit and end.exit_code in lifecycle_of(new).final_exit_codes:
-        return replace(new, life=replace(life, provider_setbacks=()))  # No try may follow.
-    setbacks = with_setback(_evidence(new), end.at).setbacks
-    return replace(new, life=replace(life, provider_setbacks=setbacks))
+    has_failed = life.tries > was.tries and has_own_failure(life)
+    if has_failed and has_final_exit(new):  # The task itself is at fault.
+        return replace(new, life=replace(life, provider_setbacks=()))
+    if has_failed or (life.lacks and not was.lacks):
+        return replace(new, life=with_failure_here(new))
+    return new
+
+
+def with_failure_here(task: ManagedNode) -> Life:
+    """Return the task's life with its latest end noted as a failure on its present provider."""
+    life = life_of(task)
+    assert life.end is not None, f"{task.record.logical_node_id}: fails without an end"
+    here = Life(host=task.record.desired.provider, setbacks=life.provider_setbacks)
+    return replace(life, provider_setbacks=with_setback(here, life.end.at).setbacks)
 
 
 def without_setbacks_on(task: ManagedNode, providers: Collection[str]) -> ManagedNode:
-    """Return the task with its failures on these providers forgotten."""
+    """Return the task with its failures on these providers forgotten, so that it may go there."""
     life = life_of(task)
     kept = tuple(setback for setback in life.provider_setbacks if setback.host not in providers)
     if kept == life.provider_setbacks:
         return task
-    return replace(task, life=replace(life, provider_setbacks=kept))
+    return replace(task, life=replace(life, provider_setbacks=kept, goes_to=()))
 
 
 def edited_providers(old: ExpandedShape, new: ExpandedShape) -> set[ProviderKind]:
@@ -64,107 +106,107 @@ def edited_providers(old: ExpandedShape, new: ExpandedShape) -> set[ProviderKind
     return edited
 
 
-def may_be_evidence(old: ManagedNode, new: ManagedNode) -> bool:
-    """Return whether this change of a task may show that its provider works or is broken."""
-    was = life_of(old)
-    now = life_of(new)
-    has_failed_before = was.returned or now.returned or now.provider_setbacks
-    if has_failed_before:
-        return True
-    return was.began_at != now.began_at or was.has_succeeded != now.has_succeeded
+# -- one job --------------------------------------------------------------------------------------
 
 
-def _evidence(task: ManagedNode) -> Life:
-    """Return the task's life as it would be if each provider were one host."""
-    life = life_of(task)
-    host = task.record.desired.provider if life.began_at else ""
-    return replace(life, host=host, setbacks=life.provider_setbacks)
+class _Evidence:
+    """Holds what a job's tasks have shown of one provider."""
+
+    def __init__(self) -> None:
+        self.succeeded_at: datetime | None = None
+        self.failed_tasks = 0
+        self.strikes: list[tuple[datetime, LogicalNodeId]] = []
+        """The tasks that have failed here since the latest success, and nowhere else, by time."""
 
 
-class ProviderJudge:
-    """Watches on which providers the tasks of one job fail and succeed."""
+class ProviderHistory:
+    """Collects the successes and failures of one job's tasks, by provider."""
 
-    def __init__(self, tasks: Collection[ManagedNode], unusable: Iterable[ProviderKind]) -> None:
-        self.unusable = {*unusable}
+    def __init__(self) -> None:
+        self.unusable: set[ProviderKind] = set()
         """The providers that have given a task too many unusable machines."""
-        self._judge = Judge({task.record.logical_node_id: _evidence(task) for task in tasks})
-        self._refunded: dict[LogicalNodeId, Life] = {}
-        """The tasks that have been given another try, and have no machine for it yet."""
-        self._proven: set[str] = set()
+        self._evidence: defaultdict[str, _Evidence] = defaultdict(_Evidence)
+        self._setbacks: dict[LogicalNodeId, tuple[Setback, ...]] = {}
+        self._succeeded: set[LogicalNodeId] = set()
         self._successes: list[datetime] = []
-        self._failed_at: dict[LogicalNodeId, datetime] = {}
-        """The time of failure of each task that is allowed only one try."""
-        for task in tasks:
-            self._note_refund(task)
-            self._note_end(task)
+        """The times of the successes on all providers, in order."""
 
-    def note(self, old: ManagedNode, new: ManagedNode) -> None:
-        """Update the providers' failures and successes after a task has changed."""
-        name = new.record.logical_node_id
-        self._judge.note(name, _evidence(old), _evidence(new))
-        self._judge.due.add(name)
-        self._note_refund(new)
-        if not life_of(old).has_succeeded:
-            self._note_end(new)
-        if life_of(new).has_succeeded and not life_of(old).has_succeeded:
-            self.unusable.discard(new.record.desired.provider)
-
-    def _note_refund(self, task: ManagedNode) -> None:
+    def note(self, task: ManagedNode) -> None:
+        """Take in the task's present state.  The order of the tasks does not matter."""
+        name = task.record.logical_node_id
         life = life_of(task)
-        if life.returned and life.result is None and (life.leaves or lacks_machine(task)):
-            self._refunded[task.record.logical_node_id] = _evidence(task)
-        else:
-            self._refunded.pop(task.record.logical_node_id, None)
+        known = self._setbacks.get(name, ())
+        if life.provider_setbacks != known:
+            self._withdraw_failures(name, known)
+            self._add_failures(name, life.provider_setbacks)
+        if life.end is not None and name not in self._succeeded and has_shown_success(task):
+            self._succeeded.add(name)
+            self._add_success(task.record.desired.provider, life.end.at)
 
-    def _note_end(self, task: ManagedNode) -> None:
-        life = life_of(task)
-        if life.end is not None and life.has_succeeded:
-            self._proven.add(task.record.desired.provider)
-            insort(self._successes, life.end.at)
-        elif life.provider_setbacks and lifecycle_of(task).tries == 1:
-            self._failed_at[task.record.logical_node_id] = life.provider_setbacks[-1].at
+    def _withdraw_failures(self, name: LogicalNodeId, setbacks: tuple[Setback, ...]) -> None:
+        for setback in setbacks:
+            evidence = self._evidence[setback.host]
+            evidence.failed_tasks -= 1
+            index = bisect_left(evidence.strikes, (setback.at, name))
+            if evidence.strikes[index : index + 1] == [(setback.at, name)]:
+                del evidence.strikes[index]
 
-    def _has_second_chance(self, provider: str) -> bool:
-        """Return whether a provider that has worked before is tried again in spite of its failures.
+    def _add_failures(self, name: LogicalNodeId, setbacks: tuple[Setback, ...]) -> None:
+        self._setbacks[name] = setbacks
+        for setback in setbacks:
+            evidence = self._evidence[setback.host]
+            evidence.failed_tasks += 1
+            is_news = evidence.succeeded_at is None or evidence.succeeded_at < setback.at
+            if is_news and len(setbacks) == 1:
+                insort(evidence.strikes, (setback.at, name))
 
-        A task with one try never shows elsewhere that its own values were at fault.  But the next
-        success shows that the sweep is past such rows, so only a failure after that is final.
-        """
-        tasks = self._judge.witnesses(provider)
-        failures = sorted(self._failed_at[task] for task in tasks if task in self._failed_at)
-        if provider not in self._proven or len(failures) < STRIKES:
-            return False
-        following = bisect(self._successes, failures[STRIKES - 1])
-        return following < len(self._successes) and failures[-1] < self._successes[following]
+    def _add_success(self, provider: ProviderKind, at: datetime) -> None:
+        evidence = self._evidence[provider]
+        evidence.succeeded_at = max(at, evidence.succeeded_at or at)
+        del evidence.strikes[: bisect(evidence.strikes, at, key=itemgetter(0))]
+        insort(self._successes, at)
+        self.unusable.discard(provider)
 
-    def _blamed(self, names: Iterable[str]) -> frozenset[ProviderKind]:
-        return frozenset(ProviderKind(name) for name in names if not self._has_second_chance(name))
+    def works(self, provider: str) -> bool:
+        """Return whether the provider has had a success, and tasks do not keep failing on it."""
+        evidence = self._evidence[provider]
+        return evidence.succeeded_at is not None and len(evidence.strikes) < STRIKES
 
-    def refunds(
-        self, nodes: Mapping[LogicalNodeId, ManagedNode], wanted: Collection[LogicalNodeId]
-    ) -> Iterator[ManagedNode]:
-        """Yield the new state of each task that gets tries back, to use on another provider."""
-        due = sorted(name for name in self._judge.due if name in wanted)
-        self._judge.due.clear()
-        for task in filter(None, map(nodes.get, due)):
-            life = life_of(task)
-            if revised := self._judge.revised(task, _evidence(task), obeys_zero_retries=True):
-                yield replace(task, life=replace(revised, host=life.host, setbacks=life.setbacks))
+    def has_success(self, provider: str) -> bool:
+        """Return whether a task has succeeded on the provider."""
+        return self._evidence[provider].succeeded_at is not None
 
-    def failing(self) -> frozenset[ProviderKind]:
-        """Return the providers that should get no more tasks."""
-        return self._blamed(self._judge.standings()) | self.unusable
+    def witnesses(self, provider: ProviderKind) -> frozenset[LogicalNodeId]:
+        """Return the tasks whose failures set the provider aside, or none if it is unusable."""
+        if provider in self.unusable:
+            return frozenset()
+        return frozenset(name for _, name in self._evidence[provider].strikes)
 
-    def doubted(self) -> frozenset[ProviderKind]:
-        """Return the providers that would be `failing` if another were known to work."""
-        return self._blamed(self._judge.doubted())
+    def record(self, provider: ProviderKind, *, is_costly: bool) -> TrackRecord:
+        """Sum the provider up.  `is_costly` says that a failure costs a rental or an only try."""
+        evidence = self._evidence[provider]
+        return TrackRecord(
+            has_success=evidence.succeeded_at is not None,
+            has_failure=evidence.failed_tasks > 0,
+            is_unusable=provider in self.unusable,
+            set_aside_until=self._end_of_pause(provider, is_costly=is_costly),
+        )
 
-    def suspect(self, wanted: Collection[LogicalNodeId]) -> frozenset[ProviderKind]:
-        """Return the providers to avoid while a task that failed there waits to try elsewhere."""
-        lives = (life for name, life in self._refunded.items() if name in wanted)
-        names = (name for life in lives for name in self._judge.suspect_hosts(life))
-        return frozenset(map(ProviderKind, names))
-
-    def witnesses(self, provider: ProviderKind) -> Collection[LogicalNodeId]:
-        """Return the tasks whose failures make `provider` `failing`, or none if it is unusable."""
-        return () if provider in self.unusable else self._judge.witnesses(provider)
+    def _end_of_pause(self, provider: ProviderKind, *, is_costly: bool) -> datetime | None:
+        evidence = self._evidence[provider]
+        if provider in self.unusable:
+            return END_OF_TIME
+        if len(evidence.strikes) < STRIKES:
+            return None
+        first, _ = evidence.strikes[0]
+        last, _ = evidence.strikes[-1]
+        if not is_costly:
+            return later(last, last - first)  # So the pause doubles with each further failure.
+        if evidence.succeeded_at is None:
+            return END_OF_TIME
+        # The next success elsewhere shows that the sweep is past a run of bad rows.  That earns one
+        # more task, and a failure after it is final.
+        set_aside_at, _ = evidence.strikes[STRIKES - 1]
+        following = bisect(self._successes, set_aside_at)
+        is_past_bad_rows = following < len(self._successes) and self._successes[following] > last
+        return last if is_past_bad_rows else END_OF_TIME

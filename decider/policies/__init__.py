@@ -17,7 +17,7 @@ from cluster_reconciler.decider.plan import ExpandedShape, NodeAction
 from cluster_reconciler.decider.policies.budget import BudgetPolicy
 from cluster_reconciler.decider.policies.gangs import GangPolicy
 from cluster_reconciler.decider.policies.hosts import HostPolicy
-from cluster_reconciler.decider.policies.lists import ListPolicy
+from cluster_reconciler.decider.policies.lists import ListPolicy, ListRules, forget_room
 from cluster_reconciler.decider.policies.matrices import MatrixPolicy
 from cluster_reconciler.decider.policies.presumptions import PresumptionPolicy
 from cluster_reconciler.decider.revision import Rule, Situation
@@ -40,16 +40,16 @@ _NO_STEPS = PolicySteps()
 class Policies:
     """Holds the policies of one cluster, and the order of their steps.
 
-    `paid` names the providers that are known to rent machines.
+    `paid` names the providers that are known to rent machines.  Only a replay passes `lists`.
     """
 
-    def __init__(self, paid: Collection[str] = ()) -> None:
+    def __init__(self, paid: Collection[str] = (), lists: ListRules | None = None) -> None:
         self.budget = BudgetPolicy(paid)
         self.matrices = MatrixPolicy()
         self.hosts = HostPolicy()
         self.presumptions = PresumptionPolicy()
         self.gangs = GangPolicy()
-        self.lists = ListPolicy()
+        self.lists = lists or ListPolicy(self.budget.paid)
         self._has_work = False
         """Whether the cluster has had a budget or a group with lives, or has inherited a state."""
         self._steps = PolicySteps(
@@ -61,10 +61,10 @@ class Policies:
                 self.hosts.avoid_failing,
                 self.presumptions.settle,
                 self.gangs.gather,
-                self.lists.refund_tries,
+                self.lists.revive_tasks,
                 self.lists.find_room,
             ),
-            after_plan=(self.lists.forget_room, self.budget.watch_total),
+            after_plan=(forget_room, self.budget.watch_total),
             when_idle=(self.budget.end_unfunded_run,),
         )
 

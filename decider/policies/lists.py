@@ -1,27 +1,35 @@
 """Says where the tasks of jobs that list providers go next, in `ClusterState.backlogs`.
 
-The rules are in `lives/backlog.py` and `lives/failing_providers.py`.
+The rules are in `lives/`: `backlog.py` places the queued tasks, `moves.py` the waiting ones and
+`failover.py` the failed ones.  `failing_providers.py` sets entries aside.
 """
 
 from collections.abc import Collection, Iterator
+from datetime import datetime
+from typing import NamedTuple, Protocol
 
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.consequences import fold_fairly
-from cluster_reconciler.decider.lives.backlog import advance, with_answer
+from cluster_reconciler.decider.lives.backlog import Survey
+from cluster_reconciler.decider.lives.entries import with_answer
 from cluster_reconciler.decider.lives.failing_providers import (
-    ProviderJudge,
-    may_be_evidence,
+    ProviderHistory,
     with_provider_setback,
     without_setbacks_on,
 )
+from cluster_reconciler.decider.lives.failover import Failovers
+from cluster_reconciler.decider.lives.groups import Groups
+from cluster_reconciler.decider.lives.moves import Moves, after_move
 from cluster_reconciler.decider.lives.results import is_current
 from cluster_reconciler.decider.notices import (
+    CalledBack,
+    FailedOver,
+    NodeNotice,
     PolicyNotice,
     ProviderCleared,
     ProviderLeft,
     ProviderSetAside,
-    TriesRefunded,
 )
 from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.revision import UNCHANGED, NodeRevision, Revision, Situation
@@ -30,19 +38,79 @@ from cluster_reconciler.decider.state import (
     Backlog,
     ClusterState,
     ManagedNode,
+    TrackRecord,
     life_of,
 )
-from cluster_reconciler.messages import NodeGroupId, NodeObservation, ProviderKind
+from cluster_reconciler.messages import (
+    Lifecycle,
+    NodeGroupId,
+    NodeObservation,
+    ProviderKind,
+    RoomSeen,
+)
+from cluster_reconciler.messages.former_providers import entries_of
 from cluster_reconciler.messages.money import RENTALS_MAX
 
 
-class ListPolicy:
-    """Tracks the providers of each job that lists several."""
+class ListRules(Protocol):
+    """The steps of `ListPolicy`.  A replay may bring those of an older release instead."""
+
+    def fold(self, situation: Situation, task: ManagedNode, news: NodeObservation) -> ManagedNode:
+        """Return the task with `news` folded in, and note what that says about its provider."""
+
+    def note(self, old: ManagedNode, new: ManagedNode, desired: ExpandedShape) -> None:
+        """Update the indexes after a node has changed."""
+
+    def resume(self, situation: Situation, providers: Collection[str]) -> Revision:
+        """Forget the failures on these providers."""
+
+    def revive_tasks(self, situation: Situation) -> Revision:
+        """Give new tries to the failed tasks that another provider takes."""
+
+    def find_room(self, situation: Situation) -> Revision:
+        """Find the providers of each job's next attempts, and move the tasks that wait in vain."""
+
+
+class _JobIndex:
+    """Holds what is known of one job's tasks, so that a cycle need not examine them all."""
 
     def __init__(self) -> None:
+        self.history = ProviderHistory()
+        self.failovers = Failovers(self.history)
+
+    def note(self, task: ManagedNode, desired: ExpandedShape) -> None:
+        life = life_of(task)
+        if life.end is None and not life.provider_setbacks:
+            return
+        name = task.record.logical_node_id
+        counts = is_current(task, desired)  # Otherwise the user has changed or restarted it.
+        if counts:
+            self.history.note(task)
+        if counts and name in desired.nodes:
+            self.failovers.note(task)
+        else:
+            self.failovers.forget(name)
+
+
+class _JobStep(NamedTuple):
+    """The changes for one job that come before the plan."""
+
+    backlog: Backlog
+    leaving: list[ManagedNode]
+    moments: list[datetime]
+
+
+class ListPolicy:
+    """Implements `ListRules` for each job that lists providers.
+
+    `paid` is the set of the providers that are known to rent machines, which may grow.
+    """
+
+    def __init__(self, paid: Collection[str] = ()) -> None:
+        self._paid = paid
         self._desired: ExpandedShape | None = None
-        """The shape for which the judges were made, or None if they must be made anew."""
-        self._judges: dict[NodeGroupId, ProviderJudge] = {}
+        """The shape for which the indexes were made, or None if they must be made anew."""
+        self._jobs: dict[NodeGroupId, _JobIndex] = {}
 
     # -- between cycles ---------------------------------------------------------------------------
 
@@ -52,125 +120,179 @@ class ListPolicy:
             # One more unusable machine would fail the task, so its provider takes the blame.
             excused = fold_fairly(situation, replace(task, failed_rentals=0), news)
             if excused.failed_rentals:
-                self._judges[task.record.group_id].unusable.add(task.record.desired.provider)
+                self._jobs[task.record.group_id].history.unusable.add(task.record.desired.provider)
                 return replace(excused, failed_rentals=0)
         return with_provider_setback(task, with_answer(fold_fairly(situation, task, news), news))
 
     def note(self, old: ManagedNode, new: ManagedNode, desired: ExpandedShape) -> None:
-        """Update the providers' failures and successes after a node has changed."""
-        judge = self._judges.get(new.record.group_id)
-        if judge is not None and may_be_evidence(old, new) and is_current(new, desired):
-            judge.note(old, new)
+        """Update the indexes after a node has changed."""
+        job = self._jobs.get(new.record.group_id)
+        if job is not None and (old.life is not new.life or life_of(new).goes_to):
+            job.note(new, desired)
 
     def resume(self, situation: Situation, providers: Collection[str]) -> Revision:
-        """Forget the failures on these providers."""
+        """Forget the failures on these providers, and the visits that found no machine there."""
         if not providers:
             return UNCHANGED
-        for judge in self._judges.values():
-            judge.unusable.difference_update(providers)
+        for job in self._jobs.values():
+            job.history.unusable.difference_update(providers)
         self._desired = None
-        tasks = situation.state.nodes.values()
-        return Revision(nodes=[NodeRevision(without_setbacks_on(t, providers)) for t in tasks])
+        state = situation.state
+        backlogs = {name: _reopened(old, providers) for name, old in state.backlogs.items()}
+        tasks = [NodeRevision(without_setbacks_on(t, providers)) for t in state.nodes.values()]
+        return Revision(state=replace(state, backlogs=backlogs), nodes=tasks)
 
-    # -- around the plan --------------------------------------------------------------------------
+    # -- before the plan --------------------------------------------------------------------------
 
-    def refund_tries(self, situation: Situation) -> Revision:
-        """Give tries back to the tasks that have used them up on providers that do not work."""
+    def revive_tasks(self, situation: Situation) -> Revision:
+        """Give new tries to the failed tasks that another provider takes."""
         state = situation.state
         desired = situation.desired
-        if not (desired.provider_lists or desired.shape.former or state.backlogs):
+        if not (desired.provider_lists or desired.shape.former or self._jobs):
             return UNCHANGED
         is_same_shape = desired is self._desired or desired.added_since(self._desired)
         if not is_same_shape:
             # Tries are also owed if removing the broken provider has left the job with only one.
-            jobs = dict.fromkeys((*desired.provider_lists, *desired.shape.former))
-            self._judges = {name: self._new_judge(name, state, desired) for name in jobs}
+            names = dict.fromkeys((*desired.provider_lists, *desired.shape.former))
+            self._jobs = {name: self._new_index(name, state, desired) for name in names}
         self._desired = desired
-        refunded = []
-        for judge in self._judges.values():
-            for task in judge.refunds(state.nodes, desired.nodes):
-                was = life_of(state.nodes[task.record.logical_node_id])
-                refunded.append(NodeRevision(task, TriesRefunded(was, life_of(task))))
-        return Revision(nodes=refunded) if refunded else UNCHANGED
+        revised = []
+        for name, job in self._jobs.items():
+            ruled_out = job.history.unusable.union(desired.out_of_budget)
+            entries = entries_of(desired.lives[name]).values()
+            usable = [entry for entry in entries if entry.provider not in ruled_out]
+            stalls_at = state.backlogs[name].stalls_at if name in state.backlogs else None
+            is_stalled = stalls_at is not None and stalls_at <= situation.now
+            for task in job.failovers.decide(usable, state.nodes, is_stalled=is_stalled):
+                old = state.nodes[task.record.logical_node_id]
+                revised.append(NodeRevision(task, _news_of_failover(old, task)))
+        return Revision(nodes=revised) if revised else UNCHANGED
 
-    def _new_judge(
+    def _new_index(
         self, name: NodeGroupId, state: ClusterState, desired: ExpandedShape
-    ) -> ProviderJudge:
-        """Judge a job anew, without the tasks that the user has changed or restarted."""
-        nodes = filter(None, map(state.nodes.get, desired.members[name]))
-        tasks = [task for task in nodes if is_current(task, desired)]
-        earlier = self._judges.get(name)
-        return ProviderJudge(tasks, earlier.unusable if earlier else ())
+    ) -> _JobIndex:
+        job = _JobIndex()
+        for task in filter(None, map(state.nodes.get, desired.members[name])):
+            job.note(task, desired)
+        if earlier := self._jobs.get(name):
+            job.history.unusable = earlier.history.unusable
+        return job
 
     def find_room(self, situation: Situation) -> Revision:
         """Find the providers of each job's next attempts, and move the tasks that wait in vain."""
         state = situation.state
-        desired = situation.desired
-        if not (desired.provider_lists or state.backlogs):
+        if not (situation.desired.provider_lists or state.backlogs):
             return UNCHANGED
         groups = situation.groups()
         backlogs = {}
         notices: list[PolicyNotice] = []
         leaving: list[NodeRevision] = []
-        moments = []
-        for name in desired.provider_lists:
-            judge = self._judges[name]
+        moments: list[datetime] = []
+        for name in situation.desired.provider_lists:
             old = state.backlogs.get(name) or Backlog()
-            judged = replace(
-                old,
-                failing=judge.failing(),
-                doubted=judge.doubted(),
-                suspect=judge.suspect(desired.nodes),
-            )
-            step = advance(judged, name, groups, state, desired, situation.now)
+            judged = replace(old, records=self._records(name, situation.desired))
+            step = self._advance(name, judged, groups, situation)
             backlogs[name] = step.backlog
-            notices += _changed_verdicts(name, old, step.backlog, judge)
+            notices += _changed_verdicts(name, old, step.backlog, self._jobs[name].history)
             leaving += (_leaving(task, step.backlog) for task in step.leaving)
-            if step.wake_at is not None:
-                moments.append(step.wake_at)
+            moments += step.moments
         return Revision(
             state=replace(state, backlogs=backlogs),
             notices=notices,
             nodes=leaving,
-            wake_at=min(moments, default=None),
+            replan=[task for backlog in backlogs.values() for task in backlog.assigned],
+            wake_at=min((at for at in moments if at > situation.now), default=None),
         )
 
-    def forget_room(self, situation: Situation) -> Revision:
-        """Drop the room, which the plan has used.  A later plan from this state must look again."""
-        state = situation.state
-        if not state.backlogs:
-            return UNCHANGED
-        backlogs = {name: replace(backlog, room=None) for name, backlog in state.backlogs.items()}
-        return Revision(state=replace(state, backlogs=backlogs))
+    def _records(
+        self, name: NodeGroupId, desired: ExpandedShape
+    ) -> dict[ProviderKind, TrackRecord]:
+        history = self._jobs[name].history
+        has_one_try = (desired.lives[name].boot.lifecycle or Lifecycle()).tries == 1
+        return {
+            provider: history.record(provider, is_costly=has_one_try or provider in self._paid)
+            for provider in map(ProviderKind, desired.provider_lists[name])
+        }
+
+    def _advance(
+        self, name: NodeGroupId, old: Backlog, groups: Groups, situation: Situation
+    ) -> _JobStep:
+        def survey_of(backlog: Backlog) -> Survey:
+            state = replace(situation.state, backlogs={name: backlog})
+            failovers = self._jobs[name].failovers.queued
+            return Survey(name, groups, state, situation.desired, situation.now, failovers)
+
+        survey = survey_of(old)
+        moves = Moves(survey)
+        leaving = moves.dismissed_tasks()
+        if not leaving and (move := moves.due_move()) is not None:
+            leaving = [move.task]
+            survey = survey_of(after_move(survey.backlog(), move, situation.now))
+            moves = Moves(survey)
+        seen = {provider: room for provider, room in old.seen.items() if provider in moves.watched}
+        backlog = replace(survey.backlog(), watched=moves.watched, seen=seen)
+        return _JobStep(backlog, leaving, [*survey.moments(), *moves.moments()])
+
+
+def see_room(situation: Situation, look: RoomSeen) -> Revision:
+    """Keep the latest look at a provider's room, for as long as a task would move there."""
+    state = situation.state
+    backlog = state.backlogs.get(look.group)
+    if backlog is None or look.provider not in backlog.watched:
+        return UNCHANGED
+    backlog = replace(backlog, seen=backlog.seen | {look.provider: look.room})
+    backlogs = state.backlogs | {look.group: backlog}
+    return Revision(state=replace(state, backlogs=backlogs), needs_cycle=True)
+
+
+def forget_room(situation: Situation) -> Revision:
+    """Drop the room, which the plan has used.  A later plan from this state must look again."""
+    state = situation.state
+    if not state.backlogs:
+        return UNCHANGED
+    backlogs = {name: replace(old, room=None, assigned={}) for name, old in state.backlogs.items()}
+    assigned = [task for old in state.backlogs.values() for task in old.assigned]
+    return Revision(state=replace(state, backlogs=backlogs), replan=assigned)
 
 
 def _has_alternative(task: ManagedNode, state: ClusterState) -> bool:
     """Return whether another provider than the task's own may still work."""
     backlog = state.backlogs.get(task.record.group_id, Backlog())
-    others = backlog.entries.keys() - backlog.failing - {task.record.desired.provider}
+    working = {name for name, record in backlog.records.items() if not record.set_aside_until}
+    others = working - {task.record.desired.provider}
     return any(backlog.entries[p].availability is not Availability.BUDGET_SPENT for p in others)
+
+
+def _reopened(backlog: Backlog, providers: Collection[str]) -> Backlog:
+    rests = {name: rest for name, rest in backlog.rests.items() if name not in providers}
+    visits = {name: visit for name, visit in backlog.visits.items() if name not in providers}
+    return replace(backlog, rests=rests, visits=visits)
+
+
+def _news_of_failover(old: ManagedNode, new: ManagedNode) -> NodeNotice | None:
+    was = life_of(old)
+    now = life_of(new)
+    if now.returned > was.returned:
+        return FailedOver(tuple(setback.host for setback in now.provider_setbacks), now.goes_to)
+    if not now.goes_to:
+        return CalledBack(was.goes_to)
+    return None  # It has only gained an entry.
 
 
 def _leaving(task: ManagedNode, backlog: Backlog) -> NodeRevision:
     provider = task.record.desired.provider
-    return NodeRevision(task, ProviderLeft(provider, backlog.entries[provider].availability))
+    marked = replace(task, life=replace(life_of(task), leaves=True))
+    return NodeRevision(marked, ProviderLeft(provider, backlog.entries[provider].availability))
 
 
 def _changed_verdicts(
-    group: NodeGroupId, old: Backlog, new: Backlog, judge: ProviderJudge
+    group: NodeGroupId, old: Backlog, new: Backlog, history: ProviderHistory
 ) -> Iterator[PolicyNotice]:
     """Yield a notice for each provider that has just been set aside, or taken back."""
-    if not (old.failing or new.failing):
-        return
-    for provider in new.entries:
-        was_set_aside = _is_set_aside(provider, old)
-        if _is_set_aside(provider, new) and not was_set_aside:
-            yield ProviderSetAside(provider, group, frozenset(judge.witnesses(provider)))
-        elif was_set_aside and provider not in new.failing:
+    for provider, state in new.entries.items():
+        before = old.entries.get(provider)
+        was_set_aside = before is not None and before.availability is Availability.FAILING
+        if state.availability is Availability.FAILING and not was_set_aside:
+            yield ProviderSetAside(provider, group, history.witnesses(provider))
+        elif was_set_aside and new.records[provider].set_aside_until is None:
             yield ProviderCleared(provider, group)
-
-
-def _is_set_aside(provider: ProviderKind, backlog: Backlog) -> bool:
-    if provider not in backlog.failing or provider not in backlog.entries:
-        return False
-    return backlog.entries[provider].availability is Availability.FAILING

@@ -58,9 +58,9 @@ def test_one_failed_task_does_not_close_the_only_provider_that_still_has_room():
     world.exit("g-1")
     world.exit("g-0", code=1)
     world.exit("g-0", code=1)
-    assert world.entries == ["failing", "full"]
+    assert world.entries == ["open", "full"]
 
-    world.run(300)
+    world.run(1800)
 
     assert world.on("desk") == ["g-0"]
 

@@ -23,14 +23,14 @@ class Slots(MemoryProvider):
         return super().create_lease(identity, spec)
 
 
-def entry(provider, parallel=None, wait=0):
-    return provider, parallel, timedelta(seconds=wait)
+def entry(provider, parallel=None, wait=0, failover=False):
+    return provider, {"parallel": parallel, "wait": timedelta(seconds=wait), "failover": failover}
 
 
 def sweep(count, *entries, **keys):
     group = job(count=count, **keys)
     rows = [entry(row) if isinstance(row, str) else row for row in entries]
-    providers = tuple(ListedProvider(name, group.shape, group.boot, *rest) for name, *rest in rows)
+    providers = tuple(ListedProvider(name, group.shape, group.boot, **own) for name, own in rows)
     return replace(group, provider=providers[0].provider, providers=providers)
 
 

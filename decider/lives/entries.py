@@ -1,0 +1,181 @@
+"""Finds what a job holds at each entry of its list of providers: machines, and tasks that wait."""
+
+from collections import defaultdict
+from datetime import datetime, timedelta
+from operator import attrgetter
+
+from msgspec.structs import replace
+
+from cluster_reconciler.decider.addresses import address_of
+from cluster_reconciler.decider.folding.failures import is_rental
+from cluster_reconciler.decider.life import CONCLUDED
+from cluster_reconciler.decider.lives.groups import Groups
+from cluster_reconciler.decider.plan import ExpandedShape
+from cluster_reconciler.decider.retry import later
+from cluster_reconciler.decider.state import (
+    ACTIVE,
+    Backlog,
+    ClusterState,
+    InQueue,
+    ManagedNode,
+    Rest,
+    has_ambiguous_create,
+    is_live,
+    life_of,
+)
+from cluster_reconciler.decider.steps import has_failed, holds_nothing
+from cluster_reconciler.messages import (
+    CreateDeferred,
+    EndpointLookup,
+    LeaseCreated,
+    NodeGroupId,
+    NodeObservation,
+    OperationSucceeded,
+    ProviderKind,
+)
+from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.group import ListedProvider
+
+ANSWER_TIME = timedelta(seconds=30)
+"""How long a provider may take to give a machine before it counts as full."""
+REST = timedelta(seconds=30)
+"""How long a provider is not asked after a task has left it.  This doubles each time."""
+REST_MAX = timedelta(minutes=8)
+_DOUBLINGS_MAX = 20
+_BY_AGE = attrgetter("attempt")
+
+# -- one task -------------------------------------------------------------------------------------
+
+
+def with_answer(task: ManagedNode, news: NodeObservation) -> ManagedNode:
+    """Note in `in_queue` whether the provider has just said that the task must wait for room."""
+    match news:
+        case OperationSucceeded(outcome=EndpointLookup(is_placed=True)):
+            return replace(task, in_queue=InQueue.PLACED)
+        case OperationSucceeded(
+            outcome=CreateDeferred(is_full=True) | EndpointLookup(is_queued=True)
+        ):
+            return replace(task, in_queue=InQueue.WAITING)
+        case OperationSucceeded(outcome=CreateDeferred() | LeaseCreated() | EndpointLookup()):
+            return replace(task, in_queue=None)
+        case _:
+            return task
+
+
+def lacks_machine(task: ManagedNode) -> bool:
+    """Return whether the task's attempt has not got a usable machine so far.
+
+    A lease is not a machine, since it may be a place in a scheduler's queue.  But a rented machine
+    counts from its accepted order, since it costs money from then on.
+    """
+    life = life_of(task)
+    has_begun = life.has_run or life.began_at is not None
+    if (has_begun or task.record.connection) and not life.is_misplaced:
+        return False
+    is_ordered = is_rental(task) or (task.bill is not None and task.bill.is_certain)
+    return not is_ordered and life.phase is not CONCLUDED
+
+
+def is_in_scheduler_queue(task: ManagedNode) -> bool:
+    """Return whether the task holds a place that it would lose by leaving."""
+    return task.record.lease is not None and task.in_queue is InQueue.WAITING
+
+
+def can_leave(task: ManagedNode) -> bool:
+    """Return whether it is certain that the waiting task leaves no machine behind.
+
+    A create of unknown outcome stays, because a cleanup would not settle it any sooner.
+    """
+    if not is_live(task) or life_of(task).leaves:
+        return False
+    return is_in_scheduler_queue(task) or (task.pending is None and holds_nothing(task))
+
+
+def refused_at(task: ManagedNode, answer_time: timedelta = ANSWER_TIME) -> datetime:
+    """Return the time from which this waiting task shows that its provider is full."""
+    assert task.started_at is not None, f"{task.record.logical_node_id}: every attempt has a start"
+    if task.record.lease is not None:  # Even an idle scheduler queues a job for a moment.
+        return later(task.started_at, answer_time)
+    has_create_failed = task.retry.last_error_attempt == task.attempt
+    if has_create_failed or task.in_queue is InQueue.WAITING:
+        return task.started_at
+    return later(task.started_at, ANSWER_TIME)
+
+
+def doubled(span: timedelta, times: int) -> timedelta:
+    """Return the span doubled so many times, up to a limit that keeps it from overflowing."""
+    return span * (1 << min(times, _DOUBLINGS_MAX))
+
+
+# -- one entry ------------------------------------------------------------------------------------
+
+
+class Entry:
+    """Holds one provider of a job's list, with the job's tasks that run or wait there."""
+
+    def __init__(
+        self, listed: ListedProvider, attempts: list[ManagedNode], rest: Rest | None, now: datetime
+    ) -> None:
+        self.provider = listed.provider
+        self.parallel = listed.parallel
+        self.wait = listed.wait
+        self.attempts = attempts
+        """All of the job's tasks on this provider, in no particular order."""
+        self.waiting = sorted(filter(lacks_machine, attempts), key=_BY_AGE)
+        self.asking = [task for task in self.waiting if is_live(task) or has_ambiguous_create(task)]
+        """The waiting tasks whose request may still bring a machine, the oldest first."""
+        self.refusals = [*map(refused_at, self.asking)]
+        """The time from which each task in `asking` shows that the provider is full."""
+        self.machines = len(self.attempts) - len(self.waiting)
+        self.rest = rest if rest is not None and rest.machines == self.machines else None
+        # An attempt that ends without a machine cannot stay to show that the provider is full.
+        for task in self.waiting:
+            ends_now = task.intent is ACTIVE and (has_failed(task) or life_of(task).is_misplaced)
+            if ends_now and not (self.rest and self.rest.until > now):
+                asks_again_at = task.retry.restart_at or life_of(task).next_at or now
+                self.rest = self.rest_after(task, asks_again_at)
+
+    @property
+    def times_left(self) -> int:
+        """Count the tasks that gave up on this provider since its number of machines changed."""
+        return self.rest.times if self.rest else 0
+
+    def rest_after(self, task: ManagedNode, start: datetime) -> Rest:
+        """Return the pause in requests that begins at `start`, as `task` leaves this provider."""
+        length = min(doubled(REST, self.times_left), REST_MAX)
+        has_queue = task.record.lease is not None
+        return Rest(later(start, length), self.machines, self.times_left + 1, has_queue)
+
+    def places(self) -> int:
+        """Return how many more tasks may be sent to this provider now."""
+        if self.parallel is None:
+            return 0 if self.asking else 1
+        return self.parallel - len(self.attempts)
+
+
+# -- one job --------------------------------------------------------------------------------------
+
+
+def entries_now(
+    name: NodeGroupId, groups: Groups, observed: ClusterState, desired: ExpandedShape, now: datetime
+) -> list[Entry]:
+    """Return the job's entries in order.  Only tasks that have an attempt are examined."""
+    rests = observed.backlogs.get(name, Backlog()).rests
+    attempts: defaultdict[ProviderKind, list[ManagedNode]] = defaultdict(list)
+    for node_id in groups.slotted[name]:
+        attempt = observed.nodes[node_id]
+        attempts[attempt.record.desired.provider].append(attempt)
+    return [
+        Entry(listed, attempts[listed.provider], rests.get(listed.provider), now)
+        for listed in desired.lives[name].providers
+    ]
+
+
+def count_queued(
+    name: NodeGroupId, groups: Groups, observed: ClusterState, desired: ExpandedShape
+) -> int:
+    """Count the tasks that have no attempt, and wait neither for a job nor for an address."""
+    for _, service in desired.references.get(name, ()):
+        if group_of(service) != name and address_of(service, observed, desired) is None:
+            return 0
+    return groups.machines_needed(name, desired)
