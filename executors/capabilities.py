@@ -29,6 +29,7 @@ from cluster_reconciler.executors.provider import (
     NotesTurns,
     Provider,
     RunsLives,
+    ShowsRoom,
 )
 from cluster_reconciler.executors.renting import (
     Diagnoses,
@@ -85,6 +86,7 @@ class Capabilities(Struct, frozen=True):
     refusals: RefusesGroups | None = None
     renting: Rents | None = None
     rescues: RescuesFiles | None = None
+    room: ShowsRoom | None = None
     runs: ListsRuns | None = None
     slots: KeepsSlots | None = None
     stop_time: LimitsStopTime | None = None

@@ -19,7 +19,7 @@ To fail, raise `ProviderError`: it says whether anything was made.  After any ot
 it.  An answer of a wrong type counts as such an exception.
 
 More methods are optional: see `DescribesNodes`, `LimitsStopTime`, `KeepsNodes`, `GivesNotices`,
-`KnowsExitCodes`, `RunsLives`, `FetchesOutputs`, `LendsMachines`, `HearsAmendments` and
+`KnowsExitCodes`, `RunsLives`, `FetchesOutputs`, `LendsMachines`, `HearsAmendments`, `ShowsRoom` and
 `HasBootOptions`, and `renting.py` for machines that cost money.  `inside.py` has the method for
 `exec`, `cp` and `port-forward`, and `usage.py` the one for the use of CPU, memory and GPUs.
 `lock_run(run_id)` keeps a second process from driving the same run: return an object whose
@@ -50,6 +50,7 @@ from cluster_reconciler.messages import (
     Lifecycle,
     LifeEnd,
     LogicalNodeSpec,
+    Room,
     RunId,
     SessionObservation,
     SwactorId,
@@ -330,6 +331,22 @@ class KnowsExitCodes(Protocol):
         or did not exit by itself.
 
         This must not block, and may be called concurrently with any other method.
+        """
+
+
+@runtime_checkable
+class ShowsRoom(Protocol):
+    """Optional: a provider that can tell whether a task would get a machine now.
+
+    In a job with a list of providers, a task leaves a scheduler's queue for room that was seen.
+    """
+
+    def room_for(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> Room:
+        """Return whether a request for this task would get a machine now.  Reserve nothing, rent
+        nothing, and give no notice.
+
+        `identity` is the task's attempt at another provider.  This may block, and may run beside
+        any other call.  An exception counts as `Room.FULL`.
         """
 
 

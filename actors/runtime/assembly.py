@@ -96,6 +96,7 @@ from cluster_reconciler.messages import (
 from cluster_reconciler.messages.ids import identity_in
 
 if TYPE_CHECKING:
+    from cluster_reconciler.actors.runtime.monitors.room import RoomMonitor
     from cluster_reconciler.actors.runtime.monitors.withdrawals import Withdrawals
 
 if TYPE_CHECKING:  # Most runs write no trace.
@@ -153,6 +154,8 @@ class Assembly:
     """
 
     delivery: EventDelivery | None = None
+    _room: "RoomMonitor | None" = None
+    """The monitor that looks for room, from the first time that an entry of a list is watched."""
 
     def __init__(
         self,
@@ -463,8 +466,20 @@ class Assembly:
         self._faults.look(self.view.node, self.driver.touched)
         self.copies.look(self.driver.touched)
         self._spending.note_lag(self._wall.lag)
+        self._follow_watched_entries()
         for node_id in self.driver.amended:
             self._send_amendment(self.driver.state.nodes[node_id])
+
+    def _follow_watched_entries(self) -> None:
+        if self._room is None:
+            if not any(backlog.watched for backlog in self.view.backlogs.values()):
+                return
+            from cluster_reconciler.actors.runtime.monitors import room  # noqa: PLC0415
+
+            self._room = room.RoomMonitor(
+                self.view, self._providers, self.clock, self._timers, tell=self.actor.tell
+            )
+        self._room.follow()
 
     def _send_amendment(self, node: ManagedNode) -> None:
         record, lifecycle = node.record, lifecycle_of(node)
@@ -628,6 +643,7 @@ class Assembly:
         providers = self._providers if close_providers else ()
         steps: list[Callable[[], object]] = [
             self._closed.set,
+            lambda: self._room.close() if self._room else None,
             self._live.close,
             close_recorder,
             self.copies.close,

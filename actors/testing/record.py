@@ -3,6 +3,8 @@
 from collections.abc import Callable
 from datetime import datetime, timedelta
 
+from cluster_reconciler.actors.driver.view import DriverView
+from cluster_reconciler.actors.runtime.monitors.room import RoomMonitor
 from cluster_reconciler.actors.system.clock import ManualClock
 from cluster_reconciler.actors.testing.cluster import SteppingCluster
 from cluster_reconciler.actors.trace.recording import TraceRecording, TraceSink
@@ -20,6 +22,8 @@ class RecordedCluster(SteppingCluster):
     """How many messages the driver has handled."""
     after_message: Callable[[object], None] | None = None
     """An optional callback that gets each handled message, even one that failed."""
+    room: RoomMonitor | None = None
+    """The monitor that looks for room at the providers of a `SteppingWorld`, which sets it."""
 
     def record(self, sink: TraceSink) -> None:
         """Write each message that is handled from now on to `sink`, such as a `TraceWriter`.  The
@@ -30,6 +34,11 @@ class RecordedCluster(SteppingCluster):
     def clock(self) -> ManualClock:
         """Return the test's clock."""
         return self._world.clock
+
+    @property
+    def view(self) -> DriverView:
+        """Return what a monitor may see of the driver."""
+        return self._view
 
     @property
     def depth(self) -> int:
@@ -60,5 +69,7 @@ class RecordedCluster(SteppingCluster):
         recording, delivery = self._world.recording, self._actor.delivery
         if recording is not None and delivery is not None:
             recording.handled(delivery, self._driver, self._actor.raised)
+        if self.room is not None:
+            self.room.follow()
         if self.after_message is not None:
             self.after_message(message)

@@ -21,10 +21,12 @@ from typing import Literal
 
 from msgspec import Struct
 
+from cluster_reconciler.actors.runtime.monitors.room import RoomMonitor
 from cluster_reconciler.actors.runtime.receiver import Receiver
 from cluster_reconciler.actors.system.actor import ActorSystem
 from cluster_reconciler.actors.system.clock import END_OF_TIME
 from cluster_reconciler.actors.system.spawning import SteppingSpawner
+from cluster_reconciler.actors.system.timers import ManualTimers
 from cluster_reconciler.actors.testing.calls import PausedCalls
 from cluster_reconciler.actors.testing.cluster import DEFAULT_START, NO_COMMAND
 from cluster_reconciler.actors.testing.oracle import check_machines, check_world
@@ -164,6 +166,15 @@ class SteppingWorld:
             self._clock.now,
             lambda _identity: SwarmTicket("127.0.0.1:1", "a token of no swarm"),
         )
+        self._timers = ManualTimers(self._clock)
+        self.cluster.room = RoomMonitor(
+            self.cluster.view,
+            made,
+            self._clock,
+            self._timers,
+            tell=self.cluster.tell,
+            run=lambda look: look(),
+        )
 
     # -- stepping ---------------------------------------------------------------------------------
 
@@ -173,7 +184,7 @@ class SteppingWorld:
         Return whether that second step had any work.  The calls' results are queued, not handled.
         """
         self.cluster.drive()
-        pumped = False
+        pumped = self._timers.fire_due() > 0  # The looks for room.
         while self.pump():
             pumped = True
         return pumped
@@ -283,7 +294,7 @@ class SteppingWorld:
     def due_at(self) -> datetime | None:
         """Return the next time at which anything is scheduled in the simulation, or None."""
         planned = self._planned[0].at if self._planned else None
-        moments = (self.cluster.due_at, self._calls.due_at, planned)
+        moments = (self.cluster.due_at, self._calls.due_at, self._timers.next_due(), planned)
         return min((moment for moment in moments if moment is not None), default=None)
 
     @property

@@ -47,6 +47,7 @@ from cluster_reconciler.messages import (
     LifeEnd,
     LogicalNodeSpec,
     ProviderKind,
+    Room,
     RunId,
     SwactorId,
     SwactorJoined,
@@ -145,6 +146,16 @@ class MemoryProvider:
         rate limit prevents it.
         """
         return self._play(CallKind.CREATE_LEASE, identity, spec, lambda: self._make(identity, spec))
+
+    def room_for(
+        self,
+        identity: AttemptIdentity,  # noqa: ARG002 - all machines are alike
+        spec: LogicalNodeSpec,  # noqa: ARG002
+    ) -> Room:
+        """Return whether `capacity` allows another machine.  The call is not recorded."""
+        if self.capacity is not None and self.world.size >= self.capacity:
+            return Room.FULL
+        return Room.FREE
 
     def lend(self, identity: AttemptIdentity, place: Place, spec: LogicalNodeSpec) -> None:
         """Assign the task `identity` to the existing, reusable machine that `place` names.

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.testing.words import NO_JITTER
 from cluster_reconciler.executors import MemoryProvider
-from cluster_reconciler.messages import EndpointLookup, FetchOutputs
+from cluster_reconciler.messages import EndpointLookup, FetchOutputs, Room
 from cluster_reconciler.messages.money import IS_FREE
 from tests.kits.decider.lives_kit import World
 
@@ -25,6 +25,9 @@ class Scheduler(MemoryProvider):
     def placed(self):
         live = [one for one in self._order if one in self.world.live]
         return live[: self.slots]
+
+    def room_for(self, identity, spec):
+        return Room.UNKNOWN
 
     def _created(self, lease):
         lease.facts.provider_metadata[IS_FREE] = "true"

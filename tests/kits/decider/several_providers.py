@@ -8,6 +8,7 @@ from cluster_reconciler.actors.testing.words import NO_JITTER, shape
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.executors import MemoryProvider
 from cluster_reconciler.executors.machines import NoRoom
+from cluster_reconciler.messages import Room
 from cluster_reconciler.messages.group import ListedProvider
 from tests.kits.decider.lives_kit import World, job
 from tests.kits.decider.queueing import Scheduler
@@ -16,6 +17,9 @@ from tests.kits.decider.renting import RentingProvider
 
 class Slots(MemoryProvider):
     slots = 0
+
+    def room_for(self, identity, spec):
+        return Room.FREE if self.world.size < self.slots else Room.FULL
 
     def create_lease(self, identity, spec):
         if self.world.size >= self.slots:
