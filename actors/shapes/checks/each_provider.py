@@ -74,9 +74,10 @@ class CheckedOnEach:
                     entry.name,
                     spec.shape,
                     spec.boot,
-                    entry.parallel,
-                    entry.wait,
-                    bool(entry.group_keys),
+                    parallel=entry.parallel,
+                    wait=entry.wait,
+                    has_own_keys=bool(entry.group_keys),
+                    failover=entry.failover,
                 )
             )
         return replace(first, parallel=listed.parallel, providers=tuple(providers))

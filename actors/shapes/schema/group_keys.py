@@ -460,6 +460,10 @@ class EntryKeys(TypedDict, total=False):
             expected=partial(expected_time, "wait"),
         ),
     ]
+    failover: Annotated[
+        bool,
+        Key("This provider also takes the tasks that have used up their tries on another."),
+    ]
 
 
 ENTRY_KEYS = declared(EntryKeys)

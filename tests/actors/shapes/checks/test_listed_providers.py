@@ -293,3 +293,16 @@ def test_a_plug_in_is_judged_by_its_capabilities(make, parallel, words):
 
     with closing(make()) as provider, pytest.raises(ShapeError, match=words):
         refuse_unable_providers(shape, [proxy_of(provider, "a", ())])
+
+
+def test_failover_arrives_from_a_file_from_python_and_in_the_file_that_up_writes():
+    [written] = loading(
+        text_of('["process", { name = "lab", failover = true }]')
+    ).loaded.shape.groups
+    group = job({"name": "process", "parallel": 1}, {"name": "lab", "failover": True})
+
+    [started] = through_up(group, {"lab": {"kind": "ssh", "hosts": ["a"]}}).shape.groups
+
+    for found in written, group, started:
+        assert [entry.failover for entry in found.providers] == [False, True]
+    assert Path("mine.json").read_text().count("failover") == 1
