@@ -142,6 +142,15 @@ class Survey:
                 visits[entry.provider] = visit
         return visits
 
+    def _is_on_its_way(self, visit: Visit) -> bool:
+        task = self._nodes.get(visit.task)
+        return task is not None and task.attempt == visit.left_attempt
+
+    def was_visited(self, entry: Entry) -> bool:
+        """Return whether a task from a queue has asked the entry, and has got no machine so far."""
+        visit = self.visits.get(entry.provider)
+        return visit is not None and not self._is_on_its_way(visit)
+
     # -- the state of each entry ------------------------------------------------------------------
 
     def record(self, entry: Entry) -> TrackRecord:
@@ -272,8 +281,7 @@ class Survey:
     def _bound_tasks(self) -> Iterator[tuple[Targets, Collection[LogicalNodeId]]]:
         """Yield the tasks that have just left a queue for an entry, then those that fail over."""
         for provider, visit in self.visits.items():
-            task = self._nodes.get(visit.task)
-            if task and task.attempt == visit.left_attempt and not has_slot(task):
+            if self._is_on_its_way(visit) and not has_slot(self._nodes[visit.task]):
                 yield (provider,), (visit.task,)
         yield from self._failovers.items()
 

@@ -82,7 +82,7 @@ class Moves:
     ) -> Move | None:
         survey = self._survey
         targets = [entry for entry in targets if not survey.record(entry).has_only_failed]
-        unvisited = [entry for entry in targets if entry.provider not in survey.visits]
+        unvisited = [entry for entry in targets if not survey.was_visited(entry)]
         for entry in unvisited:
             self.watched.setdefault(entry.provider, task.record.logical_node_id)
         for entry in unvisited:

@@ -3,6 +3,9 @@
 simulated  200 tasks of mixed lengths on three free providers, against one queue for their machines
 real       60 tasks of 5 s on two local slots and two SSH hosts, beside GNU parallel
 planning   the driver's CPU time for each job that ends among 10 000, against one provider
+queue      a simulated job's start after 3 h in a queue while its other entries stay full, against
+           the queue alone
+failover   simulated sweeps whose tasks fit only some providers, without `failover` and with it
 
 The exit code is 1 if an aim is missed.
 """
@@ -26,6 +29,8 @@ from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.executors.providers.ssh.placement import PAUSE_S
 from cluster_reconciler.messages.group import ListedProvider
+from tests.kits.decider.several_providers import entry
+from tests.kits.decider.unfit_providers import HOUR, SCENES, minutes_to_start
 from tests.kits.ssh.hosts import Lab
 from tests.proofs.command_line import parser_of
 
@@ -191,17 +196,50 @@ def _time(lab, name, words):
     return seconds
 
 
-PARTS = {"simulated": (simulated, 1.05), "real": (real, 1.15), "planning": (planning, 1.5)}
+def queue(_turns):
+    """Return the worst case that the aim covers.  A visit after a long `wait` is only printed."""
+    alone = minutes_to_start()
+    cloud = entry("spot", 1)
+    late_cloud = entry("spot", 1, wait=2 * HOUR)
+    covered = {
+        "a sold-out cloud after 2 h": minutes_to_start(late_cloud),
+        "a busy GPU before the queue": minutes_to_start(first=["desk"]),
+        "a busy host after the queue": minutes_to_start("lab"),
+        "a second busy scheduler": minutes_to_start(entry("grid", 1)),
+        "a cloud that shows no room": minutes_to_start(cloud, shows=msg.Room.UNKNOWN),
+        "offers that cannot be rented": minutes_to_start(cloud, shows=msg.Room.FREE),
+    }
+    late_visit = minutes_to_start(late_cloud, shows=msg.Room.UNKNOWN)
+    for case, minutes in covered.items():
+        print(f"  {case}: {minutes:.1f} minutes, against {alone:.1f}")
+    print(f"  one vain visit after 2 h, which the aim leaves out: {late_visit:.1f} minutes")
+    return max(covered.values()) / alone
+
+
+def failover():
+    for name, scene in SCENES.items():
+        print(f"  {name}: {scene(False)} without the key, {scene(True)} with it", flush=True)
+
+
+PARTS = {
+    "simulated": (simulated, 1.05),
+    "real": (real, 1.15),
+    "planning": (planning, 1.5),
+    "queue": (queue, 1.02),
+}
 
 
 def main():
     parser = parser_of(".provider_list_costs", __doc__)
-    parser.add_argument("part", nargs="?", choices=PARTS, help="only this one")
+    parser.add_argument("part", nargs="?", choices=[*PARTS, "failover"], help="only this one")
     parser.add_argument("--turns", type=int, default=3, help="the median of so many counts (3)")
     options = parser.parse_args()
     logger.disable("cluster_reconciler")
     has_missed = False
-    for name in [options.part] if options.part else PARTS:
+    for name in [options.part] if options.part else [*PARTS, "failover"]:
+        if name == "failover":  # It has no aim, since the tests hold its figures.
+            failover()
+            continue
         measure, aim = PARTS[name]
         ratio = measure(options.turns)
         print(f"{name}: {ratio:.3f}, aim {aim}", flush=True)

@@ -25,6 +25,12 @@ def test_lives_that_a_release_has_recorded_replay_as_equal(folder, capsys):
     assert "effects: equal" in capsys.readouterr().out
 
 
+def test_a_list_with_the_refunds_and_moves_of_the_release_replays_as_equal(folder, capsys):
+    assert main(["--first", "16", "--lives", "1", "--folder", folder]) == 0
+
+    assert "takeovers: 1, moves: 1, refunds: 1" in capsys.readouterr().out
+
+
 @pytest.mark.parametrize(
     ("file", "old", "new", "verdicts"),
     [

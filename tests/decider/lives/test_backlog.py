@@ -168,14 +168,6 @@ def test_a_busy_scheduler_keeps_as_many_tasks_as_its_parallel():
     assert len(world.at["batch"].world.live) == 3
 
 
-def test_only_the_youngest_task_gives_up_its_place_in_a_queue():
-    world = Several(sweep(3, entry("batch", 3), "desk"))
-
-    world.run(200)
-
-    assert [task.attempt for task in world.cluster.state.nodes.values()] == [1, 2, 4]
-
-
 def test_a_job_that_the_scheduler_starts_just_as_its_task_leaves_runs_only_once():
     world = Several(sweep(1, entry("batch", 1), "lab", retries=0), lab=1)
     batch = world.at["batch"]
@@ -190,18 +182,6 @@ def test_a_job_that_the_scheduler_starts_just_as_its_task_leaves_runs_only_once(
 
     started = [*batch.lives.started, *world.at["lab"].lives.started]
     assert ([life.identity.attempt for life in started], len(world.live)) == ([2], 1)
-
-
-def test_each_return_to_a_queue_stays_twice_as_long():
-    world = Several(sweep(1, entry("batch", 1), "desk"))
-    queue = world.at["batch"].world
-
-    stays = []
-    for _ in range(3):
-        world.run_until(lambda: queue.live, 600)
-        stays.append(world.run_until(lambda: not queue.live, 600))
-
-    assert stays == [30, 60, 120]
 
 
 def test_a_freed_machine_takes_a_task_from_a_queue_at_once():

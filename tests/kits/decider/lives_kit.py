@@ -113,17 +113,10 @@ class World(SteppingWorld):
         shape = edited or shape
         stored, ticket = old_file or self.stored(), self.executors._ticket
         self.executors.close(timedelta(0))
-        self.provider.world._sessions.clear()
+        for provider in self.providers:
+            provider.world._sessions.clear()
         cluster.sleep(timedelta(seconds=down))
-        machines = (one for one in self.provider.world.leases if one.machine is None)
-        turn_on = self.provider.turns.get
-        leases = [
-            ListedLease(
-                m.identity, m.facts, digest=digest_of(m.spec), turn=turn_on(m.facts.lease_id)
-            )
-            for m in machines
-        ]
-        listings = {"memory": Listing(tuple(leases), timedelta(hours=1))}
+        listings = {provider.kind: _listing_of(provider) for provider in self.providers}
         first = first_state(stored if has_file else None, listings, shape)
         places = {one.identity for one in self.provider.world.leases if one.machine}
         self.excused |= places - {
@@ -144,6 +137,16 @@ class World(SteppingWorld):
         cluster._world.note, cluster._world.tell, cluster._world.wake = actor.note, actor.tell, None
         cluster.trigger()
         self.settle()
+
+
+def _listing_of(provider):
+    machines = (one for one in provider.world.leases if one.machine is None)
+    turn_on = provider.turns.get
+    leases = [
+        ListedLease(m.identity, m.facts, digest=digest_of(m.spec), turn=turn_on(m.facts.lease_id))
+        for m in machines
+    ]
+    return Listing(tuple(leases), timedelta(hours=1))
 
 
 def refuses(reason):

@@ -20,17 +20,22 @@ class Scheduler(MemoryProvider):
         super().__init__(kind=kind, now=now)
         self.slots, self.pulling, self.first, self._order = slots, set(), [], []
         """`first`: nodes whose first order goes before the others."""
+        self.queue_time = timedelta(0)
+        """How long each order waits in any case, as behind other users' jobs."""
+        self._ordered_at = {}
 
     @property
     def placed(self):
         live = [one for one in self._order if one in self.world.live]
-        return live[: self.slots]
+        due = [one for one in live if self._ordered_at[one] + self.queue_time <= self._now()]
+        return due[: self.slots]
 
     def room_for(self, identity, spec):
         return Room.UNKNOWN
 
     def _created(self, lease):
         lease.facts.provider_metadata[IS_FREE] = "true"
+        self._ordered_at.setdefault(lease.identity, self._now())
         if lease.identity.node in self.first:
             self.first.remove(lease.identity.node)
             self._order.insert(0, lease.identity)

@@ -23,6 +23,7 @@ from tests.proofs.command_line import parser_of
 RELEASE = "70417f11"
 SCRIPTS = Path(__file__).parent
 FEATURES = ("services", "jobs", "gangs", "pools", "checkpoints", "budgets", "lists", "takeovers")
+FEATURES += ("moves", "refunds")
 DIFFERENCES_SHOWN = 5
 CONTEXT = 200
 """The characters that are shown on each side of a difference between two events or statuses."""

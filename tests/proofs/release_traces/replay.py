@@ -38,6 +38,15 @@ def features_of(shape):
     return {name for name, is_used in uses.items() if is_used}
 
 
+def features_shown_by(event):
+    """Return what the event shows of the rules for lists.  A refund has no code of its own."""
+    shows = {
+        "moves": event.step == "moved",
+        "refunds": "another provider does better" in event.text,
+    }
+    return {name for name, is_shown in shows.items() if is_shown}
+
+
 class LifeReplay:
     """Replays the traces of one life, and collects what they yield."""
 
@@ -59,6 +68,7 @@ class LifeReplay:
             place = f"{path.name}, message {replay.sequence}"
             for event in replayed.events:
                 self._report(place, "events", event)
+                self.features |= features_shown_by(event)
             if replay.messages % STATUS_EVERY == 0:
                 self._report(place, "statuses", replay.status)
         self._report(f"{path.name}, at its end", "statuses", replay.status)

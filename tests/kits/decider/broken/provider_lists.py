@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from cluster_reconciler.decider import Insert, ReconcilePlan
+from cluster_reconciler.decider import Insert, ReconcilePlan, Restart
 from cluster_reconciler.decider.invariants.provider_lists import check_move, check_placements
 from cluster_reconciler.decider.state import Availability, EntryState
 from tests.kits.decider.several_providers import Several, entry, sweep
@@ -24,6 +24,14 @@ def start(provider, task="g-2", **claimed):
     check_placements(state, world.wanted, world.now, ReconcilePlan((action,), 1, None))
 
 
+def fail_over_to(provider):
+    world = Several(sweep(1, "desk", entry("lab", 1, wait=60, failover=True), retries=1), desk=1)
+    world.work(broken={"desk"}, rounds=3)
+    spec = world.wanted.on(world.wanted.nodes["g-0"], provider)
+    plan = ReconcilePlan((Restart("g-0", 1, 2, spec),), 1, None)
+    check_placements(world.cluster.state, world.wanted, world.now, plan)
+
+
 def move(may_run=False, **changes):
     task = busy().node("g-0")
     old = replace(task, life=replace(task.life, may_run=may_run))
@@ -36,6 +44,8 @@ BROKEN_LISTS = [
     ("asks lab before", lambda: start("lab", desk="open")),
     ("before its wait", lambda: start("spot", spot="open")),
     ("although it is resting", lambda: start("desk", desk="resting")),
+    ("although it is failing", lambda: start("desk", desk="failing")),
+    ("is bound for", lambda: fail_over_to("desk")),
     ("exceeds its entry's parallel", lambda: start("lab", lab="open")),
     ("several machines at once", lambda: start("desk")),
     ("its command may run", lambda: move(may_run=True)),
