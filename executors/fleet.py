@@ -12,6 +12,7 @@ from cluster_reconciler.messages import (
     RunId,
     RunNodeGroupSpec,
 )
+from cluster_reconciler.messages.addresses import group_of
 
 Cordon = Literal["drained", "gone"]
 """A status that the user gives a host to keep new nodes off it.
@@ -134,6 +135,12 @@ class Demand(Protocol):
 
         Return False for a node that is queued behind other nodes, because those may need the slot.
         """
+
+
+def lists_providers(demand: Demand, node: LogicalNodeId) -> bool:
+    """Return whether the node's job lists several providers."""
+    name = group_of(node)
+    return sum(group.group_id == name for group in demand.groups()) > 1
 
 
 @runtime_checkable

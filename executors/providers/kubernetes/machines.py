@@ -17,6 +17,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.executors.durations import duration
+from cluster_reconciler.executors.fleet import Demand, lists_providers
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.machines import Address, Machine, Pace, Throttled, Traits
 from cluster_reconciler.executors.node.loop import FOREVER
@@ -50,6 +51,7 @@ from cluster_reconciler.executors.providers.kubernetes.manifest import (
     manifest_of,
     protect,
 )
+from cluster_reconciler.executors.providers.kubernetes.scale_ups import ScaleUps
 from cluster_reconciler.executors.providers.kubernetes.states import START_S, Starts
 from cluster_reconciler.executors.providers.kubernetes.template import CONTAINER, Json
 from cluster_reconciler.executors.providers.remote.agent.runner import LOST_AFTER
@@ -65,6 +67,7 @@ from cluster_reconciler.messages import (
     Disposition,
     LeaseFacts,
     LifeEnd,
+    RunId,
     RunNodeGroupSpec,
     SessionObservation,
 )
@@ -154,12 +157,15 @@ class KubernetesMachines:
         )
         self._python, self._alone, self._boot_of = python, alone, boot_of
         self.finishes_jobs: Callable[[], bool] = bool
+        self.may_move: Callable[[Mapping[str, str]], bool] = lambda _tags: False
+        """A callback that returns whether the pod with these tags has other providers to go to."""
         self._is_unused = is_unused
         self._kubectl = Kubectl(target)
         self._creator = Creator(self._kubectl)
         self._wraps = wraps
         self._jobs = FirstPods(self._kubectl, file_of)
         self._starts = Starts(self._kubectl, start_timeout, self._give_up)
+        self._scale_ups = ScaleUps(self._kubectl)
         self._known: dict[str, _Known] = {}
         self._has_seen_all = False
         self._lock = threading.Lock()
@@ -281,6 +287,8 @@ class KubernetesMachines:
         if pod is not None and known.first_pod in by_uid:
             known.image_id = known.image_id or states.image_id_of(pod)
             machine = self._starts.judged(pod, self._machine(pod))
+            if machine.is_queued and self.may_move(machine.tags):
+                machine = self._scale_ups.judged(pod, machine)
         elif job is not None and not known.first_pod:
             machine = self._jobs.without_pod(job)
         else:
@@ -609,6 +617,15 @@ class KubernetesProvider(MachinesProvider):
             **others,
         )
         self.machines.finishes_jobs = lambda: self.finishes_jobs
+
+    def watch_demand(self, run_id: RunId, demand: Demand) -> None:  # noqa: ARG002
+        """Use `demand` to learn which jobs list several providers."""
+
+        def may_move(tags: Mapping[str, str]) -> bool:
+            identity = self._ownership.identity(tags)
+            return identity is not None and lists_providers(demand, identity.node)
+
+        self.machines.may_move = may_move
 
     def start_bootstrap(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
         """Start or attach to the node, and report its pod's image with the command's end."""

@@ -13,7 +13,7 @@ from contextlib import suppress
 
 from msgspec import Struct
 
-from cluster_reconciler.executors.fleet import Avoided, Demand, SshHost
+from cluster_reconciler.executors.fleet import Avoided, Demand, SshHost, lists_providers
 from cluster_reconciler.executors.machines import NoRoom
 from cluster_reconciler.executors.node.directories import NEXT, next_of
 from cluster_reconciler.executors.node.protocol import NodeDirectoryInfo
@@ -442,8 +442,7 @@ class Placement:
 
     def _has_other_providers(self, node: LogicalNodeId) -> bool:
         """Return whether the node's job lists providers, so it may return without a kept slot."""
-        groups = self.demand.groups() if self.demand else ()
-        return sum(group.group_id == group_of(node) for group in groups) > 1
+        return self.demand is not None and lists_providers(self.demand, node)
 
     def _needs_slot(self, node: LogicalNodeId) -> bool:
         return self.demand is not None and self.demand.needs_slot(node, self._kind)

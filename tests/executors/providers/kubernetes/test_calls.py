@@ -1,20 +1,25 @@
 """The calls to kubectl and the starts of pods, with made-up answers."""
 
 import json
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import yaml
 
-from cluster_reconciler import DesiredNodeShape, ProviderError
+from cluster_reconciler import DesiredNodeShape, Group, ProviderError
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.machines import Throttled
-from cluster_reconciler.executors.providers.kubernetes import states
+from cluster_reconciler.executors.providers.kubernetes import scale_ups, states
 from cluster_reconciler.executors.providers.kubernetes.kubeconfig import find
-from cluster_reconciler.executors.providers.kubernetes.machines import KubernetesMachines
+from cluster_reconciler.executors.providers.kubernetes.machines import (
+    KubernetesMachines,
+    KubernetesProvider,
+)
 from cluster_reconciler.executors.providers.remote.transport.programs import Finished, Programs
-from cluster_reconciler.messages import BootSpec, Lifecycle
+from cluster_reconciler.messages import AttemptIdentity, BootSpec, Lifecycle
 
 TAGS, SHAPE = {"run": "1"}, DesiredNodeShape("image")
 NO_SECRET = 'MountVolume.SetUp failed for volume "s" : secret "hub" not found'
@@ -355,3 +360,79 @@ def test_a_pod_stuck_in_terminating_is_force_deleted_if_its_job_may_not_outlive_
     machines._force_if_due(stuck_terminating(pod, hours=1))
 
     assert not server.pods
+
+
+def ago(minutes):
+    return (datetime.now(UTC) - timedelta(minutes=minutes)).isoformat()
+
+
+def pending(server, machines, *events):
+    """Take the pod's host away.  An event is a reason, its ages in minutes, and a message."""
+    pod = server.pods["p"]
+    del pod["spec"]["nodeName"]
+    pod["metadata"]["creationTimestamp"] = ago(60)
+    for reason, ages, message in events:
+        server.reports("Normal", reason, message)
+        server.events[-1] |= {"firstTimestamp": ago(ages[0]), "lastTimestamp": ago(ages[-1])}
+    return machines.list(TAGS)[-1]
+
+
+@pytest.mark.parametrize(
+    ("events", "is_placed"),
+    [
+        ([], False),
+        ([("TriggeredScaleUp", [2], "")], True),
+        ([("Nominated", [2], ""), ("FailedScheduling", [3, 1], "0/2 nodes are available")], True),
+        ([("Nominated", [2], ""), ("FailedScheduling", [1], "Failed to schedule pod, x")], False),
+        ([("TriggeredScaleUp", [2], ""), ("NotTriggerScaleUp", [30, 1], "")], False),
+        ([("TriggeredScaleUp", [2], ""), ("FailedScaleUp", [1], "")], False),
+        ([("TriggeredScaleUp", [40, 2], ""), ("NotTriggerScaleUp", [25, 5], "")], True),
+        ([("TriggeredScaleUp", [16], "")], False),
+        ([("Nominated", [16], ""), ("Nominated", [1], "")], False),
+    ],
+)
+def test_a_pod_counts_as_placed_until_its_scale_up_fails_or_is_overdue(
+    server, machines, events, is_placed
+):
+    machines.may_move = lambda _tags: True
+
+    machine = pending(server, machines, *events)
+
+    assert (machine.is_queued, machine.is_placed) == (True, is_placed)
+    assert ("autoscaler" in machine.waiting) is is_placed
+
+
+def test_a_pod_stops_counting_as_placed_at_the_next_reading_of_the_events(
+    server, machines, monkeypatch
+):
+    monkeypatch.setattr(scale_ups, "monotonic", lambda: server.now)
+    machines.may_move = lambda _tags: True
+    assert pending(server, machines, ("TriggeredScaleUp", [2], "")).is_placed
+
+    server.events.append(server.events[0] | {"reason": "FailedScaleUp", "lastTimestamp": ago(1)})
+
+    assert server.after(59, machines).is_placed
+    assert not server.after(1, machines).is_placed
+
+
+def test_a_pending_pod_stays_queued_if_its_events_may_not_be_listed(server, machines):
+    machines.may_move = lambda _tags: True
+    server.events = None
+
+    machine = pending(server, machines)
+
+    assert (machine.is_queued, machine.is_placed) == (True, False)
+
+
+@pytest.mark.parametrize("entries", [1, 2])
+def test_only_a_job_with_a_list_of_providers_reads_the_events_of_a_pending_pod(server, entries):
+    with closing(KubernetesProvider()) as provider:
+        groups = [Group("w", count=1, command="true")] * entries
+        provider.watch_demand(1, SimpleNamespace(groups=lambda: groups))
+        tags = provider._ownership.tags(AttemptIdentity(1, "w-0", 1))
+        provider.machines.create("p", TAGS | tags, SHAPE)
+
+        machine = pending(server, provider.machines, ("TriggeredScaleUp", [2], ""))
+
+    has_read = any("events" in word for words in server.calls for word in words)
+    assert machine.is_placed == has_read == (entries == 2)
