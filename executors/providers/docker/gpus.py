@@ -33,6 +33,7 @@ from cluster_reconciler.messages import (
     CreateDeferred,
     Disposition,
     LogicalNodeSpec,
+    Room,
     RunNodeGroupSpec,
 )
 
@@ -235,6 +236,15 @@ class DockerGpus(GpuQueue):
             return CreateDeferred(timedelta(seconds=1))
         self.site.image = request["Image"]
         return self.prepare(identity, spec)
+
+    def room_for(self, spec: LogicalNodeSpec, request: Json) -> Room:
+        """Return whether the task's GPUs are free, without pulling an image."""
+        _refuse_both(request)
+        if not (self.site.image or self.site.is_here()):
+            if self._leases.engine.image(request["Image"]) is None:
+                return Room.UNKNOWN  # Only a container can list the devices of this engine.
+            self.site.image = request["Image"]
+        return self.room_among([(self.site, None)], spec)
 
     @contextmanager
     def given_to(

@@ -67,6 +67,7 @@ from cluster_reconciler.messages import (
     LifeEnd,
     LogicalNodeSpec,
     ProviderKind,
+    Room,
     RunId,
     RunNodeGroupSpec,
     SwactorId,
@@ -240,6 +241,13 @@ class DockerProvider:
             return self._gpus.prepare(identity, spec)
         request = containers.describe(spec, *self._settings, {}, 0)
         return self._gpus.prepare_for(identity, spec, request)
+
+    def room_for(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> Room:  # noqa: ARG002
+        """Return whether the GPUs that the task needs are free.  Raises if the engine is off."""
+        self._engine.version()
+        if not needs_gpu(spec):
+            return Room.FREE
+        return self._gpus.room_for(spec, containers.describe(spec, *self._settings, {}, 0))
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
         """Start the container, or begin to pull its image."""

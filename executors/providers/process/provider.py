@@ -92,6 +92,7 @@ from cluster_reconciler.messages import (
     NotFetched,
     ProviderKind,
     ProviderLeaseId,
+    Room,
     RunId,
     RunNodeGroupSpec,
     SwactorId,
@@ -278,6 +279,10 @@ class ProcessProvider:
     ) -> CreateDeferred | None:
         """Reserve the node's GPUs, or return a `CreateDeferred` while it has to wait for them."""
         return self._gpus.prepare(identity, spec)
+
+    def room_for(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> Room:  # noqa: ARG002
+        """Return whether the GPUs that the task needs are free.  Without `gpu`, there is room."""
+        return self._gpus.room_among([(self._machine, None)], spec)
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
         """Create the directory in which a local node will run.  For this provider, that directory

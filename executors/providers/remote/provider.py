@@ -72,6 +72,7 @@ from cluster_reconciler.messages import (
     LogicalNodeSpec,
     ProviderKind,
     ProviderLeaseId,
+    Room,
     RunId,
     RunNodeGroupSpec,
     Saved,
@@ -285,6 +286,11 @@ class MachinesProvider:
         `CreateDeferred` if the node must wait.
         """
         return self._source.prepare_lease(identity, spec, price_max)
+
+    def room_for(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> Room:
+        """Return whether a machine is on offer for the task.  Raises ProviderError if none fits."""
+        self._runner.check(spec)
+        return self._leases.orders.room_for(identity, spec)
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
         """Get a machine for the node.  Raises Throttled if the node has to wait."""

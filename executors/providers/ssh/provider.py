@@ -67,6 +67,7 @@ from cluster_reconciler.messages import (
     DesiredNodeShape,
     LogicalNodeId,
     LogicalNodeSpec,
+    Room,
     RunId,
     RunNodeGroupSpec,
 )
@@ -154,6 +155,11 @@ class SshProvider(MachinesProvider):
     def watch_avoided_hosts(self, avoided: Avoided) -> None:
         """Set the callback that returns the hosts that a node should avoid."""
         self._placement.avoided = avoided
+
+    def room_for(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> Room:
+        """Return whether a host that the task may use has room for it.  Nothing is reserved."""
+        self._runner.check(spec)
+        return self._hosts.room_for(identity, spec)
 
     def change_settings(self, settings: Mapping[str, object]) -> None:
         """Apply new `hosts` and `slots`.  `hosts` is the complete list.  Raises ValueError."""

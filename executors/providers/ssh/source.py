@@ -49,6 +49,7 @@ from cluster_reconciler.messages import (
     LeaseFacts,
     LifeEnd,
     LogicalNodeSpec,
+    Room,
     RunId,
 )
 
@@ -270,6 +271,17 @@ class SshHosts:
         """Return the hosts that the node may use, best first, each with its free slots."""
         hosts = self._links.run(self.placement.capacity(self._placement_request(identity, spec)))
         return [(HostSite(self._links, host.link), free) for host, free in hosts]
+
+    def room_for(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> Room:
+        """Return whether a host that answers has a slot and the GPUs for the task."""
+        self.serve(identity.run_id)
+        hosts = self._links.run(self.placement.capacity(self._placement_request(identity, spec)))
+        capacities = [
+            (HostSite(self._links, host.link), free)
+            for host, free in hosts
+            if host.was_seen and not host.is_late
+        ]
+        return self.gpus.room_among(capacities, spec)
 
     def _placement_request(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec

@@ -35,8 +35,10 @@ from cluster_reconciler.executors.renting import Offer, ShapeToRent, without_lim
 from cluster_reconciler.messages import (
     AttemptIdentity,
     CreateDeferred,
+    DesiredNodeShape,
     Disposition,
     LogicalNodeSpec,
+    Room,
     RunId,
     WaitKind,
 )
@@ -327,6 +329,40 @@ class MachineOrders:
                 self._granted[identity] = offer
                 self.refusals.tries(identity)
                 return None, None
+
+    def room_for(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> Room:
+        """Return whether `prepare` would find an offer for the task, without reserving it.
+
+        Looks and orders share their searches, and the pauses between them.
+        """
+        if not self._machines.traits.sells:
+            return Room.UNKNOWN
+        avoided = self.avoided(identity.node)
+        shape = self.shape_to_rent(spec.shape, spec.boot)
+
+        def is_affordable(offer: Offer) -> bool:
+            return self._timers.spending.affords(identity, offer.price or 0.0)
+
+        # An old search suffices to show that all is too expensive.  Room needs a fresh one.
+        offer = self._await_offer(shape, avoided, price_max=0.0)
+        if offer is not None and is_affordable(offer):
+            offer = self._await_offer(shape, avoided, price_max=math.inf)
+        if offer is None or not is_affordable(offer):
+            return Room.FULL
+        if offer.host in avoided and self._holds_better_host(identity, avoided):
+            return Room.FULL
+        return Room.FREE if offer.is_single else Room.UNKNOWN  # A price list shows no stock.
+
+    def _await_offer(
+        self, shape: DesiredNodeShape, avoided: frozenset[str], price_max: float
+    ) -> Offer | None:
+        """Return the best offer, or None if the search takes too long."""
+        is_limited = self._timers.spending.is_limited()
+        deadline = monotonic() + TIMEOUT_S
+        while monotonic() < deadline and not self._machines.closed.is_set():
+            if offer := self.market.best(shape, avoided, price_max, needs_price=is_limited):
+                return offer
+        return None
 
     def _holds_better_host(self, identity: AttemptIdentity, avoided: frozenset[str]) -> bool:
         """Return whether a node of this group is using a host that is not in `avoided`.

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from cluster_reconciler import Group, ProcessProvider, ProviderError
 from cluster_reconciler.executors.providers.gpus import queue as gpu_queue
 from cluster_reconciler.executors.providers.gpus import sites, waiting_line
+from cluster_reconciler.messages import Room
 from tests.kits.gpus.queue import Run
 from tests.kits.waiting import NEVER_S, until
 
@@ -191,3 +192,16 @@ def test_a_jetsons_gpu_goes_to_one_run_at_a_time(machine, run):
 
     assert run("first", gpu="Orin").ask() == "0"
     assert "w-0 of run first" in run("second", gpu=1).ask()
+
+
+@pytest.mark.process
+def test_a_look_shows_whether_enough_gpus_are_free_and_claims_none(machine, run):
+    machine.set(1, processes=[{"pid": 7, "process_name": "python"}])
+    looking, other = run("looking", gpu=2), run("other", gpu=2)
+
+    assert looking.look() is Room.FREE
+    assert other.ask() == "0,2"
+
+    until(lambda: looking.look() is Room.FULL, "the other run's GPUs are seen")
+    assert looking.waits_for == {}
+    assert run("without").look() is Room.FREE

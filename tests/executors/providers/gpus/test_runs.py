@@ -2,8 +2,9 @@
 
 import random
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from datetime import timedelta
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
@@ -14,14 +15,17 @@ from cluster_reconciler import (
     DockerProvider,
     Group,
     ProcessProvider,
+    ProviderError,
     RetryPolicy,
 )
 from cluster_reconciler.executors.node.machine import read
 from cluster_reconciler.executors.providers.docker import gpus as docker_gpus
 from cluster_reconciler.executors.providers.docker.leases import Leases
 from cluster_reconciler.executors.providers.gpus import waiting_line
+from cluster_reconciler.messages import Room
 from tests.kits.docker.engines import IMAGE
 from tests.kits.gpus.kit import Machine, on_hosts
+from tests.kits.gpus.queue import Run as QueuedRun
 from tests.kits.process.process_kit import paths_under
 from tests.kits.ssh.pings import Pings
 from tests.kits.waiting import DEADLINE_S, until
@@ -265,3 +269,17 @@ def test_a_hanging_nvidia_smi_neither_disconnects_the_host_nor_restarts_its_node
 
         assert (bench.commands(), bench.lab.hosts[0].logins()) == (before, 2)
         assert [devices for _, devices in bench.starts()] == [["0"], ["1"]]
+
+
+@pytest.mark.server
+def test_docker_shows_its_room_without_a_pull_and_none_while_its_engine_is_off(bench):
+    def look(image=IMAGE, host=bench.engine.host, **keys):
+        with closing(DockerProvider(host=host, image=image)) as provider:
+            return QueuedRun(provider, Group("w", count=1, command="true", **keys)).look()
+
+    assert [look(), look(gpu=4), look(gpu=5)] == [Room.FREE, Room.FREE, Room.FULL]
+    with mock.patch.object(docker_gpus.EngineSite, "is_here", return_value=False):
+        assert look("absent", gpu=1) is Room.UNKNOWN
+    with pytest.raises(ProviderError):
+        look(host=f"unix://{bench.folder}/none")
+    assert not bench.engine.containers()

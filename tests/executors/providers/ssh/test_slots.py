@@ -2,15 +2,16 @@
 
 import os
 import signal
+from contextlib import closing
 from datetime import timedelta
 
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler import ClusterShape, EventKind, Group, RetryPolicy, SshHost
+from cluster_reconciler import ClusterShape, EventKind, Group, RetryPolicy, SshHost, SshProvider
 from cluster_reconciler.executors.node.directories import NodeDirectories
 from cluster_reconciler.executors.node.gpus.ledger import VISIBLE
-from cluster_reconciler.messages import ProviderLimits
+from cluster_reconciler.messages import AttemptIdentity, ProviderLimits, Room
 from tests.kits.gpus.kit import A100, PYTHON, Machine
 from tests.kits.ssh.ssh_kit import assert_clean, await_commands, restarts
 from tests.kits.waiting import DEADLINE_S, until
@@ -246,3 +247,21 @@ def test_a_node_waiting_to_restart_keeps_its_gpu_while_no_reconciler_is_running(
 
     assert places(start(pair, **kept_run), lab) == before
     assert waiting()
+
+
+@pytest.mark.server
+def test_a_look_shows_room_only_on_a_host_that_is_up_in_service_and_has_a_free_slot(lab):
+    free, off = lab.host(), lab.host()
+    off.power_off()
+    task, identity = shape(group("w", 1)).expand()["w-0"], AttemptIdentity(1, "w-0", 1)
+    with closing(SshProvider([free.name, off.name], ssh_config=lab.config)) as provider:
+        assert provider.room_for(identity, task) is Room.FREE
+        assert not free.places()
+
+        provider.mark_host(1, free.name, "drained")
+        assert provider.room_for(identity, task) is Room.FULL
+        provider.mark_host(1, free.name, None)
+        assert provider.room_for(identity, task) is Room.FREE
+
+        provider.create_lease(AttemptIdentity(1, "w-1", 2), task)
+        assert provider.room_for(identity, task) is Room.FULL
