@@ -176,7 +176,7 @@ class RoomMonitor:
             return _ask(provider, identity, desired.on(spec, watch.provider))
         except (Exception, SystemExit) as error:  # noqa: BLE001 - foreign code
             text = f"provider {watch.provider} shows no room: {describe_error(error)}"
-            if isinstance(error, ProviderError) or watch.has_warned:
+            if isinstance(error, ProviderError) or watch.has_warned or self._is_closed:
                 logger.debug("{}", text)
             else:
                 watch.has_warned = True

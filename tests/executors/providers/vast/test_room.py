@@ -18,6 +18,7 @@ from tests.kits.clouds.machines_kit import Told, attempt, spec
 from tests.kits.clouds.vast_api_kit import fake, own_user
 
 __all__ = ["fake", "own_user"]
+pytestmark = pytest.mark.process
 
 MINUTES = 60
 
