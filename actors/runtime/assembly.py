@@ -477,7 +477,7 @@ class Assembly:
             from cluster_reconciler.actors.runtime.monitors import room  # noqa: PLC0415
 
             self._room = room.RoomMonitor(
-                self.view, self._providers, self.clock, self._timers, tell=self.actor.tell
+                lambda: self.view, self._providers, self.clock, self._timers, tell=self.actor.tell
             )
         self._room.follow()
 

@@ -167,9 +167,13 @@ class SteppingWorld:
             lambda _identity: SwarmTicket("127.0.0.1:1", "a token of no swarm"),
         )
         self._timers = ManualTimers(self._clock)
-        self.cluster.room = RoomMonitor(
-            self.cluster.view,
-            made,
+        self.cluster.room = self._room_monitor(made)
+
+    def _room_monitor(self, providers: Sequence[Provider]) -> RoomMonitor:
+        """Return the real monitor, with looks that run in the test's thread."""
+        return RoomMonitor(
+            lambda: self.cluster.view,  # A test may replace the driver, as in a takeover.
+            providers,
             self._clock,
             self._timers,
             tell=self.cluster.tell,
@@ -184,7 +188,7 @@ class SteppingWorld:
         Return whether that second step had any work.  The calls' results are queued, not handled.
         """
         self.cluster.drive()
-        pumped = self._timers.fire_due() > 0  # The looks for room.
+        pumped = False
         while self.pump():
             pumped = True
         return pumped
@@ -206,7 +210,9 @@ class SteppingWorld:
         Raises AssertionError if it never becomes idle, or if an invariant is then broken.
         """
         for count in range(ROUNDS_MAX):
-            if not self.round():
+            has_worked = self.round()
+            has_looked_for_room = self._timers.fire_due() > 0
+            if not (has_worked or has_looked_for_room):
                 self.rounds = count
                 self._check_what_changed()
                 return

@@ -80,7 +80,7 @@ class RoomMonitor:
 
     def __init__(
         self,
-        view: DriverView,
+        view: Callable[[], DriverView],
         providers: Iterable[Provider],
         clock: Clock,
         timers: Timers,
@@ -116,7 +116,7 @@ class RoomMonitor:
     def _watched(self) -> Iterator[_Watch]:
         if self._is_closed:
             return
-        for group, backlog in self._view.backlogs.items():
+        for group, backlog in self._view().backlogs.items():
             for provider, task in backlog.watched.items():
                 is_seen = provider in backlog.seen
                 watch = self._watches.get((group, provider))
@@ -165,9 +165,10 @@ class RoomMonitor:
             self._set_timer()
 
     def _room_at(self, watch: _Watch) -> Room:
-        desired = self._view.desired
+        view = self._view()
+        desired = view.desired
         spec = desired.nodes.get(watch.task)
-        task = self._view.node(watch.task)
+        task = view.node(watch.task)
         provider = self._providers.get(watch.provider)
         if spec is None or task is None or provider is None:
             return Room.FULL
@@ -190,7 +191,7 @@ class RoomMonitor:
         return OWN_PAUSE
 
     def _report(self, watch: _Watch, room: Room) -> None:
-        backlog = self._view.backlogs.get(watch.group)
+        backlog = self._view().backlogs.get(watch.group)
         if backlog is not None and backlog.seen.get(watch.provider) is not room:
             self._tell(RoomSeen(watch.group, watch.provider, room))
 

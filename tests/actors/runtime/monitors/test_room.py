@@ -21,7 +21,7 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages import Room
 from tests.kits.clocks import SteppedClock
 from tests.kits.decider.queueing import Scheduler
-from tests.kits.decider.several_providers import sweep
+from tests.kits.decider.several_providers import Several, entry, sweep
 from tests.kits.waiting import NEVER_S, until
 
 
@@ -48,7 +48,7 @@ class Rig:
         self.desired = expand_shape(shape(sweep(2, "batch", "desk", "lab")))
         self.backlogs, self.told, self.hung, self.hanging = {}, [], [], ()
         self.monitor = room.RoomMonitor(
-            self, providers, self.clock, self.timers, tell=self._take, run=self._run
+            lambda: self, providers, self.clock, self.timers, tell=self._take, run=self._run
         )
 
     def node(self, _name):
@@ -189,6 +189,21 @@ def test_a_look_from_before_a_move_does_not_count_after_it(desk):
     before()
 
     assert rig.backlogs["g"].seen == {}
+
+
+def test_a_stepped_world_looks_also_if_it_has_its_own_rounds():
+    class OwnRounds(Several):
+        def round(self):
+            return bool(self.cluster.drive()) | self.pump()
+
+    world = OwnRounds(sweep(1, entry("batch", 1), "desk"))
+    world.run(100)
+    assert world.backlog.seen == {"desk": Room.FULL}
+
+    world.at["desk"].slots = 1
+    world.run(15)
+
+    assert world.on("desk") == ["g-0"]
 
 
 def test_a_queued_task_moves_for_room_beside_a_hanging_provider_which_delays_no_close(monkeypatch):
