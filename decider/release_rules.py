@@ -35,6 +35,8 @@ class Rules(Struct, frozen=True, gc=False):
     """`ListPolicy` runs the jobs that list providers.  The rules of 0.7.0 are in the replay's own
     `actors/trace/old_lists`.
     """
+    pins_in_lists: bool = True
+    """A task whose job lists providers can keep its settings.  0.7.0 refused `--no-restart`."""
 
 
 CURRENT_RULES = Rules()

@@ -61,6 +61,16 @@ def former_after(
     return FormerProviders(entries, after) if entries else None
 
 
+def before_edits(provider: ProviderKind, latest: Entries, earlier: Entries) -> ListedProvider:
+    """Return the settings that a job would have had on a provider that it has listed only later.
+
+    `latest` has that provider, and at least one of `earlier`.  The difference between the two shows
+    the job's own edits, which are undone.  The machine is the one that the entry asks for now.
+    """
+    known = [name for name in earlier if name in latest]
+    return _edited(latest[provider], [latest[at] for at in known], [earlier[at] for at in known])
+
+
 def may_list(group: RunNodeGroupSpec) -> bool:
     """Return whether the group's nodes are jobs whose results count one by one."""
     lifecycle = group.boot.lifecycle

@@ -97,6 +97,7 @@ class TraceHeader(Struct, frozen=True, tag="header"):
     excuses_rentals: bool = False
     awaits_saves: bool = False
     fails_over: bool = False
+    pins_in_lists: bool = False
 
     @property
     def rules(self) -> Rules:

@@ -52,6 +52,8 @@ def _check_start(action: Insert | Restart, observed: ClusterState, desired: Expa
     assert old is None or old.record.stage is DESTROYED, f"{action.node}: is at two providers"
     spec = action.desired
     entry = desired.provider_lists[spec.group_id].get(spec.provider)
+    if entry is not None and action.node in desired.pinned_entries:
+        entry = desired.pinned_entries[action.node].get(spec.provider)
     is_listed = entry is not None and (spec.shape, spec.boot) == (entry.shape, entry.boot)
     assert is_listed, f"{action.node}: lacks the listed settings of {spec.provider}"
     if isinstance(action, Restart) and action.cause != "change":

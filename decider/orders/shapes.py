@@ -136,8 +136,9 @@ def _counted_up(shape: ClusterShape, accepted: ClusterShape) -> ClusterShape:
 
 def with_pins(situation: Situation, offer: ShapeOffer) -> ExpandedShape:
     """Return the offered shape with the jobs that keep their settings.  Raises ShapeError."""
-    nodes = situation.state.nodes
-    return repinned(nodes, situation.desired, offer.desired, pins_begun=offer.pins_begun)
+    state = situation.state
+    old = situation.desired
+    return repinned(state.nodes, old, offer.desired, pins_begun=offer.pins_begun, rules=state.rules)
 
 
 def take_in(

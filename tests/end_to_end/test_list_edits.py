@@ -59,24 +59,46 @@ def due(user):
     return [job["node"] for job in user.json("plan --stale")["jobs"] if job["runs"]]
 
 
-def test_the_status_of_edited_code_does_not_advise_the_flag_that_a_list_refuses(user):
+def test_begun_tasks_keep_their_code_and_settings_on_any_provider_without_restarts(user):
+    here = Path.cwd()
+
+    def edit(version, provider, rows):
+        """A try ends with the exit code in `go-ROW-PROVIDER`."""
+        Path("code/version").write_text(version)
+        Path("cluster.toml").write_text(
+            f"name = 'job'\n[providers.a]\nkind = 'process'\nenv.AT = 'a'\n"
+            f"[providers.b]\nkind = 'process'\nenv = {{ AT = 'b', OWN = '{version}' }}\n"
+            f"[groups.t]\nmatrix.x = {[*rows]}\nprovider = {provider}\ncopy = 'code'\n"
+            f"command = 'echo $x:$AT:$OWN:{version}:$(cat version) >> {here}/witness; "
+            f"until [ -s {here}/go-$x-$AT ]; do sleep 0.05; done; exit $(cat {here}/go-$x-$AT)'\n"
+            "restart = 'on-failure'\nrestart_on = 'new-machine'\n"
+        )
+
     Path("code").mkdir()
-    Path("code/train.py").write_text("old")
-    write(BOTH, more="copy = 'code'")
-    user("up -d")
+    edit("old", BOTH, "pq")
+    user("up -d --keep")
     until(lambda: len(starts()) == 2)
 
-    Path("code/train.py").write_text("edited")
+    edit("new", REVERSED, "pqr")
+    until(lambda: "without --no-restart" in user("status"))
+    assert "stay as they began for t-0, t-1" in user("apply --no-restart --yes")
+    until(lambda: len(starts()) == 3)
+    user.kill()
+    user("up -d --keep")
+    for name, code in {"p-a": "1", "p-b": "0", "q-b": "0", "r-b": "0"}.items():
+        Path(f"go-{name}").write_text(code)
+    user("wait")
 
-    until(lambda: "would restart t-0" in user("status"))
-    assert "--no-restart" not in user("status")
+    assert starts() == ["p:a::old:old", "p:b:old:old:old", "q:b:old:old:old", "r:b:new:new:new"]
+    assert stale(user) == ["t-0", "t-1"]
+    assert "would run again" not in user("apply --yes")
+    assert len(starts()) == 4
 
 
 def test_apply_repeats_only_the_tasks_whose_settings_have_changed(user):
     start(user, "--keep")
 
     write(ONLY_A)
-    assert "use a plain `apply`" in user("apply --no-restart --yes", 2)
     assert "b is no longer listed, but finishes t-1" in user("apply --yes")
     finish(user)
     for provider in REVERSED, ONLY_A:

@@ -73,12 +73,12 @@ class Images:
         for name, provider in self._providers.items():
             provider.pin_images_in(_PinsAt(self, name))
 
-    def covers(self, node: LogicalNodeId) -> bool:
-        """Return whether the node uses its group's image, and has not kept an earlier `image`."""
+    def covers(self, node: LogicalNodeId, provider: str) -> bool:
+        """Return whether the node uses its group's image there, and has not kept an earlier one."""
         shape = self._shape()
         own = shape.pinned_groups().get(node)
-        images = {group.group_id: group.shape.image for group in shape.groups}
-        return own is None or own.shape.image == images[own.group_id]
+        images = {g.group_id: shape.group_on(g, provider).shape.image for g in shape.groups}
+        return own is None or own.on(provider).shape.image == images[own.group_id]
 
     def choose(
         self, group: GroupAt, latest: ImageId, is_there: Callable[[ImageId], bool]
@@ -195,7 +195,7 @@ class _PinsAt(Struct, frozen=True):
     provider: str
 
     def covers(self, node: LogicalNodeId) -> bool:
-        return self.images.covers(node)
+        return self.images.covers(node, self.provider)
 
     def choose(
         self, group: NodeGroupId, latest: ImageId, is_there: Callable[[ImageId], bool]

@@ -115,14 +115,12 @@ def _with_code_edits(
     apply = hint(folder, "apply", anywhere=True)
     begun = (node for node in status.nodes if node.state in {"setup", "starting", "running"})
     running = {node.node for node in begun if node.is_job}
-    has_list = any(group.providers for group in status.groups)  # Such a run refuses the flag.
-    unless = "" if has_list else "without --no-restart, "
 
     def advice(edit: Edit) -> str:
         if not status.run.file:
             return ""
         if jobs := [node for node in edit.nodes if node in running]:
-            return f"; {unless}{apply} would restart {listed(jobs)}"
+            return f"; without --no-restart, {apply} would restart {listed(jobs)}"
         return f"; {apply} rolls that out"
 
     texts = dict.fromkeys(

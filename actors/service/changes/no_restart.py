@@ -57,16 +57,24 @@ def plan_lines(report: PlanReport, edited: Mapping[str, Edit], nodes: _Nodes) ->
             yield printable(f"    `restart --failed` then runs {listed(failed)} with the change")
 
 
-def reverted(running: ClusterShape, new: ClusterShape) -> set[str]:
+def reverted(running: ClusterShape, new: ClusterShape, nodes: _Nodes) -> set[str]:
     """Return the jobs that need no restart because `new` undoes an edit that they never got."""
     before, after = ({group.group_id: group for group in s.groups} for s in (running, new))
     names: set[str] = set()
     for pin in running.pinned:
         was, group = before[pin.group.group_id], after.get(pin.group.group_id)
-        if group and needs_restart(was, group) and not needs_restart(pin.group, group):
-            is_gang = group.boot.lifecycle and group.boot.lifecycle.together
-            if bool(was.matrix) == bool(group.matrix) and not (
-                is_gang and was.count != group.count
-            ):
-                names.update(new.tasks_of(group).keys() & pin.nodes)
+        if group is None or bool(was.matrix) != bool(group.matrix):
+            continue
+        if group.boot.lifecycle and group.boot.lifecycle.together and was.count != group.count:
+            continue
+        undone = set()
+        for kept in pin.group.on_each_provider():
+            latest = new.group_on(group, kept.provider)
+            is_edited = needs_restart(running.group_on(was, kept.provider), latest)
+            if is_edited and not needs_restart(kept, latest):
+                undone.add(kept.provider)
+        for name in new.tasks_of(group).keys() & pin.nodes:
+            provider = nodes[name].record.desired.provider if name in nodes else pin.group.provider
+            if provider in undone:
+                names.add(name)
     return names

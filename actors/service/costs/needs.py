@@ -1,7 +1,7 @@
 """Works out which rented machines each group has, and how many more it may rent."""
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import partial
@@ -22,6 +22,7 @@ from cluster_reconciler.executors.provider import LeaseState, Provider
 from cluster_reconciler.messages import (
     AttemptIdentity,
     ClusterShape,
+    DesiredNodeShape,
     LogicalNodeSpec,
     RunNodeGroupSpec,
 )
@@ -82,6 +83,10 @@ class Need(Struct, frozen=True):
     """The limits that the job's list of providers sets for this provider.  It is None if the job
     has never had such a list, or no longer lists this provider.
     """
+    pinned: Mapping[str, DesiredNodeShape] = {}
+    """The unfinished tasks of a list whose next try here asks for an earlier kind of machine."""
+    outgoing: int = 0
+    """How many of the `kept` machines are of an earlier kind.  New ones may take their places."""
 
     @property
     def key(self) -> Key:
@@ -98,7 +103,7 @@ class Need(Struct, frozen=True):
         """Return how many new machines the group would rent at once, within its
         `parallel` limit.
         """
-        capacity = (self.group.parallel or self.group.count) - len(self.kept)
+        capacity = (self.group.parallel or self.group.count) - len(self.kept) + self.outgoing
         return max(0, min(len(self.waiting), capacity))
 
     @property
@@ -274,9 +279,23 @@ def _needs_of_list(
             continue
         alone = shape.group_on(group, provider)
         if provider in group.provider_names:
-            waiting = tuple(task for task in tasks if task not in own)
+            pinned = _earlier_machines(shape, alone, {*unfinished, *failed})
+            outgoing = own.keys() & pinned  # `restart` replaces these without a quote.
+            waiting = tuple(task for task in tasks if task not in own or task in outgoing)
             wait = waits.get(provider, timedelta(0))
             entry = EntryLimits(wait, group.parallel or inf, len(tasks), not unfinished)
-            yield Need(alone, tuple(own.values()), waiting, entry)
+            yield Need(alone, tuple(own.values()), waiting, entry, pinned, len(outgoing))
         elif own:
             yield Need(alone, tuple(own.values()), ())
+
+
+def _earlier_machines(
+    shape: ClusterShape, alone: RunNodeGroupSpec, tasks: Container[str]
+) -> dict[str, DesiredNodeShape]:
+    """Return what those `tasks` ask of a provider that have kept other needs than their group's."""
+    specs = shape.specs_of(alone) if shape.pinned else ()
+    return {
+        spec.logical_node_id: spec.shape
+        for spec in specs
+        if spec.logical_node_id in tasks and spec.shape != alone.shape
+    }

@@ -114,15 +114,6 @@ def test_an_edit_of_the_remaining_provider_spares_the_work_of_a_removed_one():
     assert starts(world, "g-1") == ["run on lab"]
 
 
-def test_no_restart_is_refused_with_a_list():
-    world = begun(trials("desk", "lab"))
-
-    apply_no_restart(world, trials("desk", "lab", command="new"))
-
-    assert "use a plain `apply`" in world.told("refused")[0]
-    assert starts(world, "g-0") == ["run on desk"]
-
-
 def test_a_success_with_earlier_settings_outlasts_a_change_to_a_list():
     world = begun(trials("desk", parallel=1))
     apply_no_restart(world, trials("desk", parallel=1, command="new"))

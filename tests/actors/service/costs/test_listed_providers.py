@@ -7,6 +7,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from cluster_reconciler import load_shape
 from cluster_reconciler.actors.checks.conformance import TIME_LIMIT, prepare
@@ -14,7 +15,10 @@ from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.prices.offers import ANSWER_TIMEOUT, providers_of
 from cluster_reconciler.actors.service.costs import quotes
 from cluster_reconciler.actors.service.costs.needs import Known
+from cluster_reconciler.actors.store.file import Stored, StoredAttempt
 from cluster_reconciler.decider.account import Account
+from cluster_reconciler.decider.life import Life
+from cluster_reconciler.messages.shape import Pin
 from tests.kits.cli import selling_plug_in
 from tests.kits.trace.trace_kit import run_verb
 
@@ -75,7 +79,8 @@ def change(old, new, *known, spent=0.0):
             internals=SimpleNamespace(providers=providers, state=lambda: state),
             status=lambda **_: SimpleNamespace(spend=SimpleNamespace(total=spent)),
         )
-        return quotes.quote_change(cluster, old, new.shape.with_orders_of(old.shape))
+        shape = replace(new.shape.with_orders_of(old.shape), pinned=new.shape.pinned)
+        return quotes.quote_change(cluster, old, shape)
 
 
 def test_the_quote_names_each_paid_entry_with_its_wait_and_its_highest_cost():
@@ -171,6 +176,39 @@ def test_a_machine_of_a_removed_entry_counts_while_it_works():
 
     assert change(old, sweep(FREE), rented) is None
     assert change(old, sweep(FREE, CHEAP), rented).per_hour == 2.9
+
+
+def test_an_entry_that_is_full_of_begun_tasks_is_quoted_with_its_old_and_its_new_price():
+    old = sweep(FREE, cheap_up_to(3), group="count = 2")
+    new = sweep(FREE, cheap_up_to(0.6), group="count = 2")
+    pinned = (Pin(("w-0", "w-1"), old.shape.groups[0]),)
+    spared = replace(new, shape=replace(new.shape, pinned=pinned))
+    rented = [task(old, index, "cheap", price=1.0) for index in (0, 1)]
+
+    quote = change(old, spared, *rented)
+
+    assert quote.lines[1:4] == (
+        "  w on cheap: 2 machines rented already, for $2.00 per hour",
+        "  w on cheap: up to 2 new machines for $0.90 per hour: 1x RTX 4090",
+        "    rents once a task has waited 20m, for at most $6.00 per hour",
+    )
+    assert "w-0, w-1 rents by the earlier settings, for up to $3.00 per hour" in quote.warnings[0]
+    assert change(spared, spared, *rented) is None
+
+
+def test_a_takeover_is_quoted_with_the_earlier_price_of_a_begun_task():
+    old = sweep(FREE, cheap_up_to(3), group="count = 2")
+    new = sweep(FREE, cheap_up_to(0.6), group="count = 2\nenv.A = '1'")
+    pinned = (Pin(("w-0",), old.shape.canonical().groups[0]),)
+    spec = old.shape.expand()["w-0"]
+    begun = StoredAttempt("w-0", 1, 0, life=Life(number=1, size=2))
+    shape = replace(new.shape.canonical(), pinned=pinned)
+    stored = Stored(shape, attempts=(begun,), specs={0: spec})
+
+    with shops(new) as providers:
+        quote = quotes.quote_start(new, providers, stored, reruns=False, background=False)
+
+    assert "w-0 rents by the earlier settings, for up to $3.00 per hour" in quote.warnings[0]
 
 
 def test_with_the_total_spent_only_a_higher_total_needs_consent():
