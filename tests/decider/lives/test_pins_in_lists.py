@@ -20,7 +20,7 @@ from tests.kits.trace.replay_kit import replayed, trace_world
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
 
-def trials(providers, rows="abc", gpus=None, **keys):
+def trials(providers, rows="abc", gpus=None, failover=False, **keys):
     """Return a sweep with one place, its own `env` and a GPU on each provider.
 
     A single provider is named, not listed.
@@ -32,7 +32,12 @@ def trials(providers, rows="abc", gpus=None, **keys):
         return replace(alone, boot=boot, shape=replace(alone.shape, gpu_name=gpu))
 
     names = providers.split()
-    group = sweep(len(rows), *(entry(name, 1) for name in names), restart_on="new-machine", **keys)
+    group = sweep(
+        len(rows),
+        *(entry(name, 1, failover=failover) for name in names),
+        restart_on="new-machine",
+        **keys,
+    )
     group = replace(group, matrix=tuple({"x": row} for row in rows))
     group = group.changed_on_each_provider(with_own_keys)
     return group if len(names) > 1 else replace(group, providers=(), parallel=1)
@@ -144,6 +149,19 @@ def test_an_added_entry_runs_the_old_job_on_the_machine_that_it_asks_for(
     assert gpu(world, "g-0") == "large"
     env = world.cluster.state.nodes["g-0"].record.desired.boot.env
     assert env == {"AT": "lab", "RATE": "1", "GONE": "1"}
+
+
+@pytest.mark.parametrize("before", ["desk lab", "desk"])
+def test_a_task_fails_over_as_it_began(before):
+    world = begun(trials(before, "a", retries=1, failover=True))
+    edit = trials("desk lab", "a", retries=1, failover=True, command="new")
+    apply_no_restart(world, edit, "second")
+
+    world.work(broken=["desk"])
+
+    assert starts(world, "g-0") == ["desk run first", "desk run first", "lab run first"]
+    assert world.states == {"g-0": "succeeded"}
+    assert old_commands(world) == ["g-0"]
 
 
 def test_a_removed_entry_gets_no_retry_and_returns_with_its_new_machine():
