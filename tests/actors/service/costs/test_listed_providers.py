@@ -179,7 +179,7 @@ def test_a_machine_of_a_removed_entry_counts_while_it_works():
 
 
 def test_an_entry_that_is_full_of_begun_tasks_is_quoted_with_its_old_and_its_new_price():
-    old = sweep(FREE, cheap_up_to(3), group="count = 2")
+    old = sweep(FREE, cheap_up_to(3), group="count = 2\nshape.disk_gb = 99")
     new = sweep(FREE, cheap_up_to(0.6), group="count = 2")
     pinned = (Pin(("w-0", "w-1"), old.shape.groups[0]),)
     spared = replace(new, shape=replace(new.shape, pinned=pinned))
@@ -197,7 +197,7 @@ def test_an_entry_that_is_full_of_begun_tasks_is_quoted_with_its_old_and_its_new
 
 
 def test_a_takeover_is_quoted_with_the_earlier_price_of_a_begun_task():
-    old = sweep(FREE, cheap_up_to(3), group="count = 2")
+    old = sweep(FREE, cheap_up_to(3), group="count = 2\nshape.disk_gb = 99")
     new = sweep(FREE, cheap_up_to(0.6), group="count = 2\nenv.A = '1'")
     pinned = (Pin(("w-0",), old.shape.canonical().groups[0]),)
     spec = old.shape.expand()["w-0"]
