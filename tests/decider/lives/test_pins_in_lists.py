@@ -190,6 +190,28 @@ def test_each_task_keeps_the_version_with_which_it_began():
     assert versions == [["run first"] * 2, ["run first"], ["new second"] * 2, ["newest third"]]
 
 
+def test_successes_on_one_entry_share_a_pin_and_are_not_repeated():
+    world = begun(trials("desk lab"))
+    world.exit("g-1")
+
+    apply_no_restart(world, trials("desk lab", command="new"))
+    world.work()
+
+    assert [pin.nodes for pin in world.cluster.desired.pinned] == [("g-0", "g-1", "g-2")]
+    assert starts(world, "g-1") == starts(world, "g-2") == ["lab run first"]
+
+
+def test_a_stopped_task_that_cannot_keep_its_settings_gets_the_new_ones():
+    world = begun(trials("desk", "a", shape=DesiredNodeShape(options={"workdir": "/project"})))
+    world.order("stop", "g-0")
+
+    apply_no_restart(world, trials("desk lab", "a", command="new"))
+    world.order("start", "g-0")
+    world.work()
+
+    assert starts(world, "g-0") == ["desk run first", "desk new first"]
+
+
 def test_only_a_row_that_does_not_run_can_be_removed():
     world = begun(trials("desk lab"))
 
