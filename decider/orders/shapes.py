@@ -141,6 +141,13 @@ def with_pins(situation: Situation, offer: ShapeOffer) -> ExpandedShape:
     return repinned(state.nodes, old, offer.desired, pins_begun=offer.pins_begun, rules=state.rules)
 
 
+def sparing_pins(forgetting: Revision, desired: ExpandedShape) -> Revision:
+    """Let the pinned tasks remember where they have failed, since the edit does not reach them."""
+    pinned = desired.pinned_entries
+    others = [each for each in forgetting.nodes if each.node.record.logical_node_id not in pinned]
+    return forgetting._replace(nodes=others)
+
+
 def take_in(
     situation: Situation, successes: Iterable[EarlierSuccess], known: Container[LogicalNodeId]
 ) -> Revision:

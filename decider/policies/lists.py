@@ -84,7 +84,10 @@ class _JobIndex:
             return
         name = task.record.logical_node_id
         counts = is_current(task, desired)  # Otherwise the user has changed or restarted it.
-        if counts:
+        if counts and name in desired.pinned_entries:
+            # A failure with earlier settings says nothing against the entry as it is now.
+            self.history.note(replace(task, life=replace(life, provider_setbacks=())))
+        elif counts:
             self.history.note(task)
         if counts and name in desired.nodes:
             self.failovers.note(task)

@@ -326,3 +326,26 @@ def test_a_trace_with_such_an_edit_replays_by_the_rule_of_its_version(tmp_path, 
     assert (len(starts(world, "g-0")) == 1) == is_new
     assert (replayed(path)[0].difference is None) == is_new
     assert (replayed(path, pins_in_lists=False)[0].difference is None) != is_new
+
+
+def test_a_task_that_has_failed_everywhere_is_not_tried_again_with_its_old_command():
+    world = begun(trials("desk lab", "a", retries=1, failover=True))
+    world.work(broken=["desk", "lab"])
+    tries = starts(world, "g-0")
+
+    apply_no_restart(world, trials("desk lab", "a", retries=1, failover=True, command="new"))
+    world.work(broken=["desk", "lab"])
+
+    assert starts(world, "g-0") == tries
+
+
+def test_an_edit_reopens_the_entry_on_which_begun_tasks_have_failed():
+    world = begun(trials("desk lab", "abcdefgh", retries=0))
+    world.exit("g-1")
+    for _ in range(3):
+        world.exit(*world.on("desk"), code=1)
+    assert world.entries[0] == "failing"
+
+    apply_no_restart(world, trials("desk lab", "abcdefgh", {"desk": "large"}, retries=0))
+
+    assert world.on("desk")
