@@ -15,7 +15,6 @@ The work grows with the tasks that have an attempt or get one, so a long queue c
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from datetime import datetime, timedelta
-from types import MappingProxyType
 
 from msgspec.structs import replace
 
@@ -52,7 +51,7 @@ Targets = tuple[ProviderKind, ...]
 QueuedFailovers = Mapping[Targets, Collection[LogicalNodeId]]
 """The queued tasks that fail over, by their `Life.goes_to`."""
 
-_NO_FAILOVERS: QueuedFailovers = MappingProxyType({})
+_NO_FAILOVERS: QueuedFailovers = {}
 _NO_RECORD = TrackRecord()
 _ASKED = Availability.OPEN, Availability.AT_LIMIT
 
