@@ -6,6 +6,7 @@ from contextlib import closing, suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -26,7 +27,6 @@ from cluster_reconciler.actors.service.changes.file_edits import old_code_warnin
 from cluster_reconciler.actors.service.control_handler import ControlHandler
 from cluster_reconciler.actors.service.costs.quotes import machines_last, quote_start
 from cluster_reconciler.actors.service.given_up import Search
-from cluster_reconciler.actors.service.notify.notifier import Notifier
 from cluster_reconciler.actors.service.phase import RunPhase, ServicePhase
 from cluster_reconciler.actors.service.run_results import (
     RunResults,
@@ -48,6 +48,9 @@ from cluster_reconciler.executors.made_from import Fingerprinter
 from cluster_reconciler.executors.outages import Unchecked
 from cluster_reconciler.executors.provider import LeaseState, Provider
 from cluster_reconciler.messages.start_mode import Mode
+
+if TYPE_CHECKING:
+    from cluster_reconciler.actors.service.notify.notifier import Notifier
 
 
 class RunSettings(Struct, frozen=True, kw_only=True):
@@ -371,7 +374,10 @@ class RunService:
         if self._notifier is not None:
             self._notifier.outbox.use(desired.file)
         elif desired.file.notify:
-            self._notifier = Notifier(desired, partial(self._info, desired), self.folder, self.warn)
+            from cluster_reconciler.actors.service.notify import notifier  # noqa: PLC0415  # slow
+
+            info = partial(self._info, desired)
+            self._notifier = notifier.Notifier(desired, info, self.folder, self.warn)
             self._notifier.begin(watches=not self._is_sealed)
 
     def _note_change(self, desired: DesiredShape) -> None:

@@ -14,7 +14,6 @@ from cluster_reconciler.actors.control.api.jobs import jobs_of
 from cluster_reconciler.actors.control.api.reports import RunStatus, SpendView
 from cluster_reconciler.actors.control.api.wording import Wording
 from cluster_reconciler.actors.control.client.connection import Connection
-from cluster_reconciler.actors.control.client.run import Run
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
@@ -104,6 +103,8 @@ class LastRun:
     @cached_property
     def unfinished(self) -> int:
         """Return the number of the run's jobs that have no result yet."""
+        from cluster_reconciler.actors.control.client.run import Run  # noqa: PLC0415  # slow
+
         return sum(not job.result for job in jobs_of(Run(self.folder).status(details=False)))
 
     @cached_property
