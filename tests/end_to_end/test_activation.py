@@ -17,6 +17,8 @@ pytestmark = [pytest.mark.process, pytest.mark.server]
 
 REPORT = "python -c 'import tiny, other; print(tiny.VERSION, other.VERSION)' >seen"
 PROJECT = '[project]\nname = "mine"\nversion = "1"\nrequires-python = ">=3.8"\n'
+WITH_PIP = 'env.PIP_CONFIG_FILE = "/dev/null"\n'
+"""A group's setting of pip makes pip build its environment, which takes ten times as long as uv."""
 
 
 @pytest.fixture(autouse=True)
@@ -37,7 +39,9 @@ def host(user, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", f"{home}/login")
     path = f"{os.path.dirname(node_python())}:/usr/bin:/bin"
     with Lab(home / "lab", QUICK) as lab:
-        lab.host(f"SetEnv PYTHONPATH={home}/login HOME={home} PATH={path}")
+        lab.host(
+            f"SetEnv PYTHONPATH={home}/login HOME={home} PATH={path} PIP_CONFIG_FILE=/dev/null"
+        )
         yield
 
 
@@ -50,7 +54,7 @@ def write(user, **groups):
         text += (
             f'[groups.{name}]\nrequirements = "requirements.txt"\ncopy = "code"\n{keys}\n'
             f'restart = "never"\noutputs = ["seen"]\nenv.HOME = "{user.folder}"\n'
-            'env.PATH = "/usr/bin:/bin"\nenv.PIP_CONFIG_FILE = "/dev/null"\n'
+            'env.PATH = "/usr/bin:/bin"\n'
         )
         text += "" if "provider" in keys else 'provider = "lab"\n'
     (user.folder / "cluster.toml").write_text(text)
@@ -62,15 +66,15 @@ def seen(user):
 
 
 def test_packages_come_from_the_group_then_from_the_environment_then_from_the_host(user):
-    job = f'command = "{REPORT}"\n'
+    job = f'{WITH_PIP}command = "{REPORT}"\n'
     write(
         user,
         plain=job,
         login=f'{job}shell = "bash -l"',
         wrapped=f'{job}shell = "env -i HOME={user.folder} PIP_CONFIG_FILE=/dev/null sh -l"',
         own=f'{job}shell = "bash -l"\nenv.PYTHONPATH = "{user.folder}/own"',
-        inline=f'command = "PYTHONPATH=~/own:$PYTHONPATH {REPORT}"',
-        named=f'command = "PYTHONPATH=$HOME/login {REPORT}"',
+        inline=f'{WITH_PIP}command = "PYTHONPATH=~/own:$PYTHONPATH {REPORT}"',
+        named=f'{WITH_PIP}command = "PYTHONPATH=$HOME/login {REPORT}"',
         local=f'{job}provider = "process"\ninherit_env = true',
     )
 

@@ -66,6 +66,7 @@ def test_an_extension_with_a_version_from_git_replaces_a_copied_one_that_seems_n
     tomorrow = time.time() + 86400
     os.utime(host.project / "src/fast.abi3.so", (tomorrow, tomorrow))
     host.env["PIP_CONFIG_FILE"] = os.devnull  # With settings, the slower pip would be chosen.
+    host.env.pop("PIP_FIND_LINKS", None)
 
     task = host.build(version="1.2.dev3+gabc")
 
