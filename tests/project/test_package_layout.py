@@ -65,28 +65,40 @@ def statements(node):
             yield from statements(inner)
 
 
-def parsed_modules(repository, paths):
-    """Yield the path and syntax tree of each Python file."""
-    for path in paths:
-        if path.suffix == ".py" and not path.is_relative_to(RECORDED):
-            yield path, ast.parse((repository / path).read_text(encoding="utf-8"))
+class Outline:
+    """Keeps what the rules need to know of a Python file, so that it is parsed only once."""
+
+    def __init__(self, text):
+        tree = ast.parse(text)
+        self.docstring = ast.get_docstring(tree)
+        self.functions = [
+            (node.name, node.lineno, node.end_lineno)
+            for node in statements(tree)
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+        ]
+
+
+@pytest.fixture(scope="module")
+def outlines(repository, committed_files):
+    return {
+        path: Outline((repository / path).read_text(encoding="utf-8"))
+        for path in committed_files
+        if path.suffix == ".py" and not path.is_relative_to(RECORDED)
+    }
 
 
 @pytest.mark.process
-def test_every_module_has_a_docstring(repository, committed_files):
-    modules = parsed_modules(repository, committed_files)
-
-    assert [path for path, tree in modules if not ast.get_docstring(tree)] == []
+def test_every_module_has_a_docstring(outlines):
+    assert [path for path, outline in outlines.items() if not outline.docstring] == []
 
 
 @pytest.mark.process
-def test_functions_are_within_the_length_limit(repository, committed_files):
+def test_functions_are_within_the_length_limit(outlines):
     too_long = [
-        f"{path}:{node.lineno} {node.name}"
-        for path, tree in parsed_modules(repository, committed_files)
-        for node in statements(tree)
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-        and node.end_lineno - node.lineno >= FUNCTION_LINES_MAX
+        f"{path}:{first} {name}"
+        for path, outline in outlines.items()
+        for name, first, last in outline.functions
+        if last - first >= FUNCTION_LINES_MAX
     ]
     # This one is a user's program for 0.1.0, which stays as it was written.
     assert [one for one in too_long if not one.endswith(" test_quick_a_provider_of_its_own")] == []
