@@ -114,6 +114,7 @@ class Options(argparse.Namespace):
     """
     dry_run: bool
     no_restart: bool
+    reconciler: bool = False
     remove: list[str]
     no_wait: bool
     abandon_outputs: bool
@@ -273,6 +274,25 @@ def mode_of(options: Options) -> "Mode":
     return Mode.RESUME if options.resume else Mode.PLAIN
 
 
+def lasting_options(options: Options, provider: str | None) -> list[str]:
+    """Return the options of `up` that hold for as long as a background reconciler runs.
+
+    They work in any directory.  `--keep` is not among them, because the run itself remembers it.
+    """
+    drain = None if options.drain_timeout is DRAIN_TIMEOUT else options.drain_timeout
+    times = {"unattended": options.unattended, "drain-timeout": drain}
+    paths = {"trace": options.trace, "log": options.log_file}
+    texts = {"metrics": options.metrics, "provider": provider}
+    words = [
+        f"--{key}={span if isinstance(span, str) else span.total_seconds()}"
+        for key, span in times.items()
+        if span is not None
+    ]
+    words += [f"--{key}={Path(path).absolute()}" for key, path in paths.items() if path]
+    words += [f"--{key}={text}" for key, text in texts.items() if text]
+    return [*words, *["--watch"] * options.watch, *["-v"] * options.verbose]
+
+
 def _add_up(parser: Parser) -> None:
     _add_file(parser, "file", default=PROJECT_FILE)
     group = parser.add_argument_group("how and where to run")
@@ -403,8 +423,7 @@ def _add_running(verb: _AddVerb, data: Parser) -> None:
     about = "the node that leaves, in place of the last; may be repeated"
     new.add_argument("--remove", action="append", default=[], metavar="NODE", help=about)
     new.add_argument("-y", "--yes", action="store_true", help="do not ask before renting")
-    new = waits(of_run("restart", "replace nodes, a few at a time", "worker", *nodes))
-    new.add_argument("--failed", action="store_true", help="only the jobs that have failed")
+    _add_restart(waits(of_run("restart", "replace nodes, a few at a time", "worker", *nodes)))
     waits(of_run("stop", "remove nodes and their machines until `start`", "worker-1", *nodes))
     about = "jobs, groups, or settings such as lr=1e-6; each setting narrows the choice"
     waits(of_run("cancel", "give up jobs, and go on without them", "lr=1e-6", "JOB", about))
@@ -424,6 +443,14 @@ def _add_running(verb: _AddVerb, data: Parser) -> None:
     about = "drain HOST: empty it; gone HOST: it is off, so do not wait; resume HOST: use it again"
     _add_hosts(waits(of_run("hosts", does, "drain gpu3", "ACTION HOST", about), "none for a drain"))
     _add_gc(verb("gc", "find machines that belong to no run", "old.toml --yes", data))
+
+
+def _add_restart(parser: Parser) -> None:
+    add = parser.add_argument
+    add("--failed", action="store_true", help="only the jobs that have failed")
+    about = "restart no node, but the background reconciler, with the edited file"
+    add("--reconciler", action="store_true", help=about)
+    add("-y", "--yes", action="store_true", help="with --reconciler: rent without asking")
 
 
 def _add_logs(logs: Parser) -> None:

@@ -97,6 +97,6 @@ def _lines(report: plans.PlanReport) -> Iterator[str]:
         yield f"~ {change_words(setting)}{' (when `up` is started again)' if later else ''}"
     if report.refused_providers:
         names = printable(", ".join(report.refused_providers))
-        yield f"a running `up` has no provider {names}: end it, then start it with the new file"
+        yield f"a running `up` has no provider {names}: it needs `restart --reconciler`"
     if not report.changed:
         yield "no changes"

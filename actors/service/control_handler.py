@@ -95,16 +95,19 @@ class ControlHandler:
         *,
         watched: str | None,
         is_detached: bool,
+        options: tuple[str, ...],
     ) -> None:
         """Create the handler for requests that commands such as `status` and `scale` send to a run.
 
         Args:
-            down: called to begin shutting the run down.
+            down: called to begin shutting the run down, or, in the phase LEAVING, to exit.
             watched: the shape file that `--watch` follows, if any.
             is_detached: the reconciler runs in the background.  If its shutdown gets stuck, it may
                 then exit so that a new reconciler can try.
+            options: what `restart --reconciler` passes to the next reconciler.
         """
         self._is_detached = is_detached
+        self._options = options
         self.unread: set[AttemptIdentity] = set()
         """The node attempts whose last lines of output are missing from the log.  Their provider
         may still recover those lines when it removes the machine.
@@ -443,6 +446,8 @@ class ControlHandler:
             return ExecRouter(desired.cluster, self._run.folder).answer(request)
         if isinstance(request, protocol.OfRows):
             return self._change_rows(request, desired)
+        if isinstance(request, protocol.OfExit):
+            return self._make_way(request, desired)
         return self._change(request, desired)
 
     def _running(self) -> DesiredShape:
@@ -501,6 +506,25 @@ class ControlHandler:
             self._give_way()
         self._abandons |= request.abandon_outputs
         self._end()
+        return protocol.Done()
+
+    def _make_way(self, request: protocol.OfExit, desired: DesiredShape) -> protocol.Answer:
+        """Check that a new reconciler could take over, and exit if the request says so."""
+        from cluster_reconciler.actors.service.changes import succession  # noqa: PLC0415  # rare
+
+        folder = self._run.folder
+        if not self._is_detached:
+            raise RequestRefused(succession.why_not_detached(folder))
+        loading = self._load(desired.file.file, desired)
+        with desired.lock:
+            desired.refuse_if_ending()
+            succession.refuse_to_disturb_nodes(desired, loading, folder)
+            if isinstance(request, protocol.PlanExit):
+                return protocol.Successor(os.getpid(), loading.file, self._options)
+            if request.pid != os.getpid() or not self._phase.advance(ServicePhase.LEAVING):
+                raise RequestRefused("another command has just restarted the reconciler")
+        folder.mark_handed_over()
+        self._down()
         return protocol.Done()
 
     def _if_warm(self, request: protocol.Again | protocol.Down) -> protocol.Done:

@@ -99,6 +99,8 @@ class RunSettings(Struct, frozen=True, kw_only=True):
     """Which jobs keep their earlier results."""
     provider: str | None = None
     """The provider of the groups that name none.  By default a stored run keeps its provider."""
+    lasting_options: tuple[str, ...] = ()
+    """The words of the command line that `restart --reconciler` repeats."""
 
     @property
     def is_slurm_job(self) -> bool:
@@ -266,6 +268,7 @@ class RunService:
             self._down,
             watched=settings.file if settings.watch else None,
             is_detached=settings.is_detached,
+            options=settings.lasting_options,
         )
         return self._handler
 
@@ -494,6 +497,7 @@ class RunService:
         if self._handler is not None:
             self._handler.leave()
         if why or not (self._run and self._run.folder.has_passes()):
+            why = why or "`restart --reconciler`"
             self.report(f"the reconciler ends and leaves the nodes for the next one: {why}")
 
     def remains(self, cluster: RunningCluster) -> tuple[tuple[Unchecked, ...], tuple[str, ...]]:

@@ -70,6 +70,31 @@ def begin_guarded(launch: PreparedStart, store: RunStore | None) -> RunningClust
     return guarded(partial(launch.begin, store), launch.shape.run_id, launch.providers, path)
 
 
+def on_standby(loaded: LoadedShape, folder: RunFolder | None) -> Collection[str]:
+    """Return the providers that neither the file nor the run in `folder` has used."""
+    record = folder.record() if folder else None
+    unused = loaded.unused_providers()
+    return unused.intersection(record.unused) if record else unused
+
+
+def open_providers(
+    loaded: LoadedShape, standby: Collection[str], opened: ExitStack
+) -> list[Provider]:
+    """Create the file's providers, which `opened` closes.
+
+    Raises ProviderError, except for a provider on `standby`, which is left out.
+    """
+    providers = []
+    for name in loaded.providers:
+        try:
+            providers.append(opened.enter_context(closing(loaded.make_provider(name))))
+        except ProviderError as error:
+            if name not in standby:
+                raise
+            logger.info("an unused provider is left out: {}", error)
+    return providers
+
+
 def start_cluster(
     loaded: LoadedShape,
     start: Callable[..., Started],
@@ -86,18 +111,10 @@ def start_cluster(
     A provider that the run in `folder` has never used only stands by for an `apply`, and cannot
     fail the start.
     """
-    swarm, record = loaded.swarm, folder.record() if folder else None
-    unused = loaded.unused_providers()
-    unused = unused.intersection(record.unused) if record else unused
+    swarm = loaded.swarm
+    unused = on_standby(loaded, folder)
     with ExitStack() as opened:  # If the start fails, the providers are still open.
-        providers = []
-        for name in loaded.providers:
-            try:
-                providers.append(opened.enter_context(closing(loaded.make_provider(name))))
-            except ProviderError as error:
-                if name not in unused:
-                    raise
-                logger.info("an unused provider is left out: {}", error)
+        providers = open_providers(loaded, unused, opened)
         check(providers)
         # Loading the file has already warned about a remote address.
         listener = SwarmListener(

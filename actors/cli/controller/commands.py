@@ -177,8 +177,10 @@ def _applied_since(file: str, run: Controlled, options: Options) -> "Project | N
 
     A controller must not be able to make this machine upload arbitrary files.  So `file` is loaded
     only if the user has applied it from this machine before.  Otherwise the result is None, except
-    that the `apply` subcommand raises RequestRefused.
+    that `apply` and `restart --reconciler` raise RequestRefused.
     """
+    if file not in run.applied and options.reconciler:
+        raise RequestRefused(f"the run now has the file {file!r}; `apply` that or another first")
     if file not in run.applied and options.verb == "apply":
         raise RequestRefused(f"the run now has the file {file!r}; name that or another to apply")
     return _to_change(file, run, options) if file in run.applied else None
@@ -220,12 +222,12 @@ def _to_change(file: str, run: Controlled, options: Options) -> "Project | None"
     `scale` changes the remote run.
 
     If the file is unusable, return None, and the subcommand goes ahead with the version last
-    applied.  `apply` cannot do that, so in its case raise RequestRefused.
+    applied.  `apply` and `restart --reconciler` are about the file, so they raise RequestRefused.
     """
     try:
         return _project(file, run, run.default_provider, starts=False)
     except RequestRefused:
-        if options.verb == "apply":
+        if options.verb == "apply" or options.reconciler:
             raise
         return None
 

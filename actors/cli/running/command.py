@@ -262,7 +262,7 @@ def apply(options: Options, output: Output) -> int:
 
     for warning in plan.warnings:
         output.inform(warning)
-    later = [f"! {text} (needs a new start of the reconciler)" for text in plan.needs_restart]
+    later = [f"! {text} (needs `restart --reconciler`)" for text in plan.needs_restart]
     head = f"run {printable(run.name)}: {plan.summary if plan.changed else 'no changes'}"
     keeps = options.keep and run.status(details=False).ends_with_jobs
     kept = ["~ --keep: from now on the run goes on when its jobs have ended"] if keeps else []
@@ -361,7 +361,11 @@ def _resume_notes(run: Run, status: RunStatus) -> Iterator[str]:
 
 @reported
 def restart(options: Options, output: Output) -> int:
-    """Restart nodes, or run the failed jobs again."""
+    """Restart nodes or the reconciler, or run the failed jobs again."""
+    if options.reconciler:
+        from cluster_reconciler.actors.cli.up.restart import restart_reconciler
+
+        return restart_reconciler(options, output)
     if not options.failed:
         run, names = _run_and_words(options, output, least=1)
         return _change(run, partial(run.restart, *names), options, output)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli import exit_codes, log, results
-from cluster_reconciler.actors.cli.arguments import Options, mode_of
+from cluster_reconciler.actors.cli.arguments import Options, lasting_options, mode_of
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.signals import on_signals
 from cluster_reconciler.actors.cli.up.consent import DECLINED, agree
@@ -124,6 +124,7 @@ def _settings(options: Options) -> RunSettings:
         reports_nodes=options.json or options.once,
         keep=options.keep,
         mode=mode_of(options),
+        lasting_options=tuple(lasting_options(options, options.provider)),
     )
 
 

@@ -4,7 +4,7 @@ import sys
 from collections.abc import Callable
 from functools import partial
 
-from cluster_reconciler.actors.cli.arguments import Options, mode_of
+from cluster_reconciler.actors.cli.arguments import Options, lasting_options, mode_of
 from cluster_reconciler.actors.cli.exit_codes import DONE
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.running import reporting
@@ -27,7 +27,7 @@ from cluster_reconciler.actors.start.endings import mark_reported
 from cluster_reconciler.actors.start.last_run import LastRun, StartRequest
 from cluster_reconciler.actors.start.table import Fact, Way
 from cluster_reconciler.actors.system.text import printable
-from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, FINISH
+from cluster_reconciler.executors.durations import FINISH
 from cluster_reconciler.executors.providers import started_files
 
 
@@ -166,20 +166,13 @@ def _next_steps(folder: RunFolder) -> str:
 
 def _arguments(options: Options, loaded: LoadedShape) -> list[str]:
     """Return the command-line arguments to pass on to the background reconciler."""
-    drain = None if options.drain_timeout is DRAIN_TIMEOUT else options.drain_timeout
-    times = {"unattended": options.unattended, "drain-timeout": drain}
-    texts = {"trace": options.trace, "log": options.log_file, "run": options.run}
-    texts |= {"metrics": options.metrics, "provider": loaded.default_provider}
-    flags = {"watch": options.watch, "keep": options.keep}
-    flags |= {"failed": options.failed, "resume": options.resume, "stale": options.stale}
-    words = [
-        f"--{key}={span if isinstance(span, str) else span.total_seconds()}"
-        for key, span in times.items()
-        if span is not None
-    ]
-    words += [f"--{key}={text}" for key, text in texts.items() if text]
+    words = lasting_options(options, loaded.default_provider)
+    if options.run:
+        words.append(f"--run={options.run}")
+    flags = {"keep": options.keep, "failed": options.failed}
+    flags |= {"resume": options.resume, "stale": options.stale}
     words += [f"--{key}" for key, is_set in flags.items() if is_set]
-    return [*words, *["-v"] * options.verbose, "--", options.file]
+    return [*words, "--", options.file]
 
 
 class _Caller:

@@ -214,6 +214,28 @@ class Down(_Message, frozen=True):
     """Whether to refuse the request unless the run's jobs have ended and its machines are idle."""
 
 
+class PlanExit(_Message, frozen=True):
+    """Asks how to start the next reconciler.  The answer is a `Successor`.
+
+    It is refused unless a takeover with the run's file, as that is now, would keep all nodes.
+    """
+
+
+class Successor(_Message, frozen=True):
+    """The answer to `PlanExit`: the file and the options of `up` for the next reconciler."""
+
+    pid: int
+    """The process that has answered."""
+    file: str
+    options: tuple[str, ...]
+
+
+class Exit(_Message, frozen=True):
+    """Asks the reconciler with this pid to exit, and to leave the nodes to the client's new one."""
+
+    pid: int
+
+
 class Resolve(_Message, frozen=True):
     """Asks which nodes a node or group name refers to.  The answer is `Members`."""
 
@@ -279,9 +301,10 @@ class Failed(_Message, frozen=True):
 _Look = Status | Plan | PlanNoRestart | Price | Resolve | Open | Hosts
 _Change = Apply | ApplyNoRestart | Again | Scale | Remove | Restart | Rerun | Stop | Cancel | Start
 OfRows = AddRows | CloseMatrix | CancelWaiting
-Request = _Look | Jobs | OfRows | _Change | Down | MarkHosts | HandOver
+OfExit = PlanExit | Exit
+Request = _Look | Jobs | OfRows | _Change | Down | MarkHosts | HandOver | OfExit
 _Report = RunStatus | ShortStatus | RunPlan | Quote
-Answer = _Report | Members | Names | JobViews | HostList | Done | Failed
+Answer = _Report | Members | Names | JobViews | HostList | Successor | Done | Failed
 
 
 @contextmanager

@@ -47,6 +47,7 @@ PASS_S, KEEP_S = 150.0, 1.0
 _REPEATABLE = (
     protocol.Status
     | protocol.Plan
+    | protocol.PlanExit
     | protocol.Price
     | protocol.Resolve
     | protocol.Down
@@ -166,7 +167,9 @@ class Connection:
                 raise RequestRefused(f"run {self.name} has ended")
             if pid is None and (why := self.folder.why_too_new()):
                 raise RequestRefused(why)
-            if pid is None:
+            if self.folder.is_handed_over() and not self.folder.is_ending():
+                deadline = time.monotonic() + HELLO_S  # The next reconciler is on its way.
+            elif pid is None:
                 raise NoAnswer(self.no_reconciler_message())
             if host := self.folder.other_host():
                 raise NoAnswer(

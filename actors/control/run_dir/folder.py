@@ -520,12 +520,16 @@ class RunFolder:
     def mark_handed_over(self) -> None:
         """Create a marker file which says that this reconciler is exiting in order to be replaced.
 
-        A `down` command has asked it to exit, and will start its successor.
+        `down` or `restart --reconciler` has asked it to exit, and will start its successor.
         """
         self._touch("handed-over")
 
+    def end_handover(self) -> None:
+        """Record that the successor has started, or will not come."""
+        self._unlink("handed-over")
+
     def is_handed_over(self) -> bool:
-        """Return whether a `down` command is about to start a replacement for the reconciler."""
+        """Return whether a command is about to start a replacement for the reconciler."""
         with suppress(OSError):
             return 0 <= time.time() - (self.path / "handed-over").stat().st_mtime < HANDOVER_S
         return False

@@ -4,13 +4,10 @@ Nodes get `env:NAME` and `plain-env:NAME` from the environment in which the reco
 which no request changes.  The texts name variables, and never a value.
 """
 
-import os
-
 from cluster_reconciler.actors.control.api.variables import Variables
 from cluster_reconciler.actors.control.client.selection import hint
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.system.text import listed, printable
-from cluster_reconciler.executors.redaction.handed_over import is_controller
 from cluster_reconciler.executors.redaction.secret_references import variable_named
 from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec
 
@@ -41,16 +38,13 @@ def _way_to_pass(groups: list[RunNodeGroupSpec], folder: RunFolder) -> str:
     record = folder.record()
     services = [group.group_id for group in groups if not group.boot.is_job]
     has_jobs = len(services) < len(groups)
-    # Only a background run's nodes outlive their reconciler.  On a controller or in Slurm, the
-    # reconciler's pid means nothing in the caller's shell.
-    is_local = not (is_controller() or folder.has_passes())
-    if not (record and record.background and not record.is_command and is_local):
+    # Only a background run's nodes outlive their reconciler.
+    if not (record and record.background) or record.is_command or folder.has_passes():
         down = hint(folder, "down", anywhere=True)
         how = " with `--stale`, which keeps current results" if has_jobs else ""
         return f"end the run with {down}, and start it again from this shell{how}"
-    steps = (
-        f"`kill {os.getpid()}`, which leaves the nodes running, and repeat `up -d` in this shell"
-    )
+    restart = hint(folder, "restart --reconciler", anywhere=True)
+    steps = f"run {restart} in this shell, which leaves the nodes running"
     if services:
         steps += f"; then {hint(folder, 'restart', *services, anywhere=True)}"
     return f"{steps}; only jobs that start later get it" if has_jobs else steps

@@ -1,7 +1,6 @@
 """What `apply` says about a new version that crashes, and about variables that it cannot pass."""
 
 import re
-import signal
 
 import pytest
 
@@ -60,10 +59,9 @@ def test_apply_names_variables_with_another_value_and_its_advice_passes_them(use
     assert notice in said and notice in "".join(lines)
     stored = b"".join(file.read_bytes() for file in user.folder.rglob("*") if file.is_file())
     assert not re.search("(first|second)-secret", said + stored.decode(errors="replace"))
-    assert f"`kill {connect().status().run.pid}`" in said and "`restart -r job w`" in said
+    assert "`restart --reconciler -r job`" in said and "`restart -r job w`" in said
 
-    user.kill(signal.SIGTERM)
-    user("up -d")
+    user("restart --reconciler -r job")
     user("restart -r job w")
 
     assert "up large" in user("logs w-0")
