@@ -320,7 +320,8 @@ class Connection:
         kill = "kill" if run.background else "kill -9"  # In the foreground TERM ends the nodes.
         return (
             f"{cause}; end only its reconciler with `{kill} {self.folder.pid() or 'PID'}`{there}, "
-            f"which leaves the nodes running, and run {self._start_again()}; `down` would end them"
+            f"which leaves the nodes running, and run {self._start_again()} with the same options; "
+            "`down` would end them"
         )
 
     def _start_again(self) -> str:
