@@ -518,6 +518,8 @@ class ControlHandler:
         loading = self._load(desired.file.file, desired)
         with desired.lock:
             desired.refuse_if_ending()
+            if self._status(details=False).is_warm:
+                raise RequestRefused(succession.ONLY_IDLE_MACHINES)
             succession.refuse_to_disturb_nodes(desired, loading, folder)
             if isinstance(request, protocol.PlanExit):
                 return protocol.Successor(os.getpid(), loading.file, self._options)

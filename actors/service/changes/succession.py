@@ -7,6 +7,11 @@ from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
 from cluster_reconciler.actors.shapes.shape_file import Loading
 from cluster_reconciler.actors.system.text import listed, printable
 
+ONLY_IDLE_MACHINES = (
+    "the jobs have ended, and a new reconciler would end the idle machines; "
+    "the next `up` starts one if the file needs it"
+)
+
 
 def why_not_detached(folder: RunFolder) -> str:
     """Return the refusal for a reconciler that belongs to a terminal, a service or a program."""

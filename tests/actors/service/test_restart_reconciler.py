@@ -160,6 +160,15 @@ def test_a_reconciler_that_is_not_detached_is_refused(user, shop, line, cause):
     assert pid() == command.process.pid
 
 
+def test_a_run_with_only_idle_machines_is_refused_and_keeps_them(user, shop):
+    shop.write('command = "true"\nrestart = "never"\nreuse = true\nidle_timeout = "5m"', count=1)
+    user("up -d -y")
+    user("wait")
+
+    assert "would end the idle machines" in user("restart --reconciler", 2)
+    assert shop.machines == 1
+
+
 def test_the_reconciler_of_a_program_is_refused(user):
     with Cluster.from_file("cluster.toml", serve=True):
         assert "Python program" in user("restart --reconciler", 2)
