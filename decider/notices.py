@@ -186,12 +186,13 @@ class GatheringChanged(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class ProviderSetAside(Struct, frozen=True, gc=False, tag=True):
-    """A listed provider gets no more tasks of a job."""
+    """A listed provider gets no more tasks of a job, or only one after each pause."""
 
     provider: ProviderKind
     group: NodeGroupId
     tasks: frozenset[LogicalNodeId]
     """The tasks whose failures are the reason, or none if its machines were unusable."""
+    is_pause: bool = False
 
 
 @final

@@ -1,5 +1,6 @@
-"""Says when a job cannot have its list of providers, and what to do instead."""
+"""Says when a job cannot have its list of providers, and where its failed tasks may go."""
 
+import shlex
 from collections.abc import Iterator
 from enum import Enum, auto
 
@@ -9,6 +10,7 @@ from msgspec.structs import asdict
 from cluster_reconciler.messages.addresses import references_in
 from cluster_reconciler.messages.boot import expected_time
 from cluster_reconciler.messages.group import ListedProvider, RunNodeGroupSpec
+from cluster_reconciler.messages.ids import ProviderKind
 from cluster_reconciler.messages.lifecycle import Lifecycle
 from cluster_reconciler.messages.money import Budget
 
@@ -39,6 +41,49 @@ class ProviderFacts(Struct, frozen=True, gc=False, kw_only=True):
     may_rent: bool
     has_prices: bool
     finishes_jobs: bool
+
+
+class FailoverStatus(Struct, frozen=True, gc=False):
+    """Says where a task of a list has failed, and which other entries may yet take it."""
+
+    failed_on: tuple[ProviderKind, ...]
+    awaits: tuple[ProviderKind, ...] = ()
+    """The only entries that may give it a machine, while it has new tries and waits for one."""
+    revives_on: tuple[ProviderKind, ...] = ()
+    """The entries whose first success would give the failed task new tries."""
+    needs_key_on: tuple[ProviderKind, ...] = ()
+    """The entries that would take the failed task if they had `failover`, the best one first."""
+
+    def at_rest(self) -> "FailoverStatus":
+        """Return a copy without what only a running reconciler can bring about."""
+        return FailoverStatus(self.failed_on, needs_key_on=self.needs_key_on)
+
+    @property
+    def is_news(self) -> bool:
+        """Return whether this says more about a failed task than the name of its provider does."""
+        return bool(self.failed_on[1:] or self.revives_on or self.needs_key_on)
+
+    @property
+    def advice(self) -> str:
+        """Return the edit that would give the failed task new tries, or "" if there is none."""
+        if not self.needs_key_on:
+            return ""
+        return f"`failover = true` in the entry {self.needs_key_on[0]} would let it run there"
+
+    def __str__(self) -> str:
+        parts = []
+        if self.failed_on:
+            parts.append(f"has failed on {', '.join(self.failed_on)}")
+        if self.awaits:
+            parts.append(f"goes only to {' or '.join(self.awaits)}")
+            if self.failed_on:
+                parts.append(f"`hosts resume {shlex.quote(self.failed_on[0])}` lets it go back")
+            parts.append("`cancel` gives it up")
+        if self.revives_on:
+            parts.append(f"runs again if a task succeeds on {' or '.join(self.revives_on)}")
+        if self.advice:
+            parts.append(self.advice)
+        return "; ".join(parts)
 
 
 def list_conflicts(group: RunNodeGroupSpec) -> Iterator[tuple[str, str, str]]:

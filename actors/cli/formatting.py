@@ -94,12 +94,20 @@ def styled_lines(
             break
         shown_count += 1
         lines.append((row, STYLES.get(_state(node), "yellow")))
-        cause = node.verdict or node.last_error
-        if cause is not None and node.desired:
-            lines.append((f"    {joined_lines(events.cause_of(cause))}", "red"))
+        if node.desired and (trouble := _trouble(node)):
+            lines.append((f"    {joined_lines(trouble)}", "red"))
     if shown_count < total:
         lines.append((f"and {counted(total - shown_count, 'more node')}", "dim"))
     return lines
+
+
+def _trouble(node: NodeStatus) -> str:
+    parts = []
+    if node.failover and (node.failover.is_news or not node.result):
+        parts.append(str(node.failover))
+    if cause := node.verdict or node.last_error:
+        parts.insert(0, events.cause_of(cause))
+    return "; ".join(filter(None, parts))
 
 
 def _state(node: NodeStatus) -> str:
@@ -109,6 +117,8 @@ def _state(node: NodeStatus) -> str:
 def _display_order(node: NodeStatus) -> int:
     """Return a sort key that puts failing nodes first, and finished nodes last."""
     if (node.last_error is not None or node.result == "failed") and node.desired:
+        return 0
+    if node.failover and node.failover.awaits:
         return 0
     if node.result or node.phase == "queued":
         return _FINISHED if node.result else _QUEUED

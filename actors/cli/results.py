@@ -82,6 +82,8 @@ def result_lines(
         yield line
         if len(row) == 1 and row[0].error and row[0].state != "stopped":
             yield f"    {printable(causes.shortened(row[0].error, row[0].node))}"
+        if len(row) == 1 and row[0].failover and row[0].failover.is_news:
+            yield printable(f"    {row[0].failover}")
         if missing := Counter(name for node in row for name in node.missing_outputs):
             yield printable(f"    missing outputs: {', '.join(missing)}")
         if note := unwritten_note(name for node in row for name in node.unwritten_outputs):

@@ -9,12 +9,14 @@ from datetime import datetime
 from typing import final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from cluster_reconciler.actors.reports.changes import ChangeWarnings
 from cluster_reconciler.actors.reports.event_kinds import EventKind as EventKind  # noqa: PLC0414
 from cluster_reconciler.actors.reports.event_kinds import News
 from cluster_reconciler.actors.reports.life_events import (
     begins_again,
+    given_up_text,
     leaves_unused,
     life_events,
     removal_text,
@@ -40,12 +42,14 @@ from cluster_reconciler.decider import (
     ReconcilePlan,
 )
 from cluster_reconciler.decider.lives.entries import lacks_machine
+from cluster_reconciler.decider.lives.failover import failover_status
 from cluster_reconciler.decider.state import (
     ACTIVE,
     DELETING,
     DESTROYED,
     FAILED,
     is_unread,
+    life_of,
 )
 from cluster_reconciler.decider.tries import is_exhausted
 from cluster_reconciler.messages import (
@@ -203,7 +207,10 @@ def node_events(
 def _next_attempt(old: ManagedNode, new: ManagedNode, restarts: int) -> News:
     if _has_moved(old, new):
         return News(_INSERTED, f"starting on {new.record.desired.provider}")
-    return News(EventKind.RESTARTED, f"restarting (restart {restarts})" if restarts else "starting")
+    text = f"restarting (restart {restarts})" if restarts else "starting"
+    if new.record.desired.provider != old.record.desired.provider:
+        text += f" on {new.record.desired.provider}"
+    return News(EventKind.RESTARTED, text)
 
 
 def _has_moved(old: ManagedNode, new: ManagedNode) -> bool:
@@ -262,6 +269,25 @@ class NodeHistory:
         """The number of restarts, failures and job results in each group, including those of nodes
         that have since been removed.
         """
+        self._held: list[tuple[ClusterEvent, ManagedNode]] = []
+        """The GIVEN_UP events of tasks in lists, until a cycle has let those fail over."""
+
+    def final_failures(self, state: ClusterState, desired: ExpandedShape) -> list[ClusterEvent]:
+        """Return the GIVEN_UP events of the tasks that have failed, and have not failed over.
+
+        Call this at the end of each cycle.
+        """
+        events = []
+        for event, task in self._held:
+            life = life_of(task)
+            present = state.nodes.get(task.record.logical_node_id, task)
+            if life_of(present).returned > life.returned:
+                continue
+            text = given_up_text(task, life, failover_status(task, state, desired))
+            events.append(replace(event, text=text))
+            self.totals[task.record.group_id, event.kind] += 1
+        self._held.clear()
+        return events
 
     def keep_totals_of(self, groups: Collection[NodeGroupId]) -> None:
         """Discard the restart, failure and result counts of all groups except `groups`, so that
@@ -291,8 +317,12 @@ class NodeHistory:
         new: ManagedNode | None,
         at: datetime,
         cause: NodeObservation | None = None,
+        lists: Collection[NodeGroupId] = (),
     ) -> list[ClusterEvent]:
-        """Record a node's change, and return the events that describe it."""
+        """Record a node's change, and return the events that describe it.
+
+        `lists` names the jobs that list providers.  For their tasks, also see `final_failures`.
+        """
         if new is None:
             self._forget(node_id)
         if old is None or new is None:
@@ -309,7 +339,7 @@ class NodeHistory:
             and new.attempt == old.attempt
         )
         if not is_plain_step:
-            return self._record_change(old, new, at, cause)
+            return self._record_change(old, new, at, cause, lists)
         if new.record is old.record:
             return []
         return _steps(new, old.record, at, self.restarts.get(node_id, 0))
@@ -321,7 +351,12 @@ class NodeHistory:
         self.restarts.pop(node_id, None)
 
     def _record_change(
-        self, old: ManagedNode, new: ManagedNode, at: datetime, cause: NodeObservation | None
+        self,
+        old: ManagedNode,
+        new: ManagedNode,
+        at: datetime,
+        cause: NodeObservation | None,
+        lists: Collection[NodeGroupId],
     ) -> list[ClusterEvent]:
         """Record a change's cost, restart, failure or result, and return its events."""
         node_id = new.record.logical_node_id
@@ -332,6 +367,9 @@ class NodeHistory:
             self.restarts[node_id] = self.restarts.get(node_id, 0) + 1
             self.totals[group, EventKind.RESTARTED] += 1
         events = node_events(node_id, old, new, at, self.restarts.get(node_id, 0), cause)
+        if group in lists:
+            self._held += ((event, new) for event in events if event.kind is EventKind.GIVEN_UP)
+            events = [event for event in events if event.kind is not EventKind.GIVEN_UP]
         for event in events:
             if event.kind in _ENDS:
                 self.totals[group, event.kind] += 1

@@ -6,6 +6,7 @@ from datetime import datetime, timedelta
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.reports.event_kinds import EventKind, News
+from cluster_reconciler.actors.reports.provider_changes import why_given_up
 from cluster_reconciler.actors.reports.reasons import cause_of, failure_news
 from cluster_reconciler.actors.system.text import counted, listed, size_text
 from cluster_reconciler.decider import JobResult, Life, ManagedNode
@@ -18,6 +19,7 @@ from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.messages import EndCause, Fetched, Fetching, NotFetched, Step
 from cluster_reconciler.messages.matrix import row_text
 from cluster_reconciler.messages.pools import Place
+from cluster_reconciler.messages.provider_lists import FailoverStatus
 from cluster_reconciler.messages.uncoded import is_wall_time, repeats_cause
 
 
@@ -72,14 +74,11 @@ def life_events(
         yield failure_news(now.end.reason, None, at, restarts)
     result = _announced_result(node, now)
     if result and result is not _announced_result(node, was):
-        task = f" ({row_text(values)})" if (values := node.record.desired.values) else ""
         if result is JobResult.SUCCEEDED:
-            yield News(
-                EventKind.SUCCEEDED, f"succeeded{_after(now.end.ran if now.end else None)}{task}"
-            )
+            duration = _after(now.end.ran if now.end else None)
+            yield News(EventKind.SUCCEEDED, f"succeeded{duration}{_row_of(node)}")
         else:
-            cause = cause_of(str(result_of(now).cause))
-            yield News(EventKind.GIVEN_UP, f"failed{task}, and is not tried again: {cause}")
+            yield News(EventKind.GIVEN_UP, given_up_text(node, now))
     if now.saved_at and now.saved_to != was.saved_to and type(now.fetch) is not Fetched:
         yield News(EventKind.PROGRESS, f"copied its checkpoints to {now.saved_to}", Step.SAVED)
     if now.place and now.place != was.place:
@@ -87,6 +86,17 @@ def life_events(
     if now.fetch != was.fetch:
         yield from _fetch(node, was, now)
     yield from _checkpoint_news(node, was, now)
+
+
+def given_up_text(node: ManagedNode, life: Life, failover: FailoverStatus | None = None) -> str:
+    """Return the event text for a job that has failed, and has no try left."""
+    cause = cause_of(str(result_of(life).cause))
+    return f"failed{_row_of(node)}, and {why_given_up(failover)}: {cause}"
+
+
+def _row_of(node: ManagedNode) -> str:
+    values = node.record.desired.values
+    return f" ({row_text(values)})" if values else ""
 
 
 def _announced_result(node: ManagedNode, life: Life) -> JobResult | None:

@@ -7,12 +7,15 @@ from cluster_reconciler.decider import Life
 from cluster_reconciler.decider.notices import CalledBack, FailedOver, ProviderSetAside
 from cluster_reconciler.decider.state import Availability
 from cluster_reconciler.messages.money import RENTALS_MAX
+from cluster_reconciler.messages.provider_lists import FailoverStatus
 
 
 def why_moved(provider: str, availability: Availability) -> str:
     """Return why a waiting task leaves its provider."""
     if availability is Availability.RESTING:
         return f"{provider} has no machine for it, so it tries another provider"
+    if availability is Availability.CLOSED:
+        return f"the wait of {provider} is not over, so it waits for another provider"
     return f"{provider} gets no tasks now, so it waits for another provider"
 
 
@@ -42,4 +45,17 @@ def why_set_aside(notice: ProviderSetAside) -> str:
     else:
         why = f"{RENTALS_MAX} machines in a row were unusable"
     way = f"`hosts resume {shlex.quote(notice.provider)}` lets it back in"
-    return f"{notice.provider} gets no more tasks of {notice.group}: {why}; {way}"
+    gets = "gets no more tasks"
+    if notice.is_pause:
+        gets = "pauses, and then gets a single task"
+    return f"{notice.provider} {gets} of {notice.group}: {why}; {way}"
+
+
+def why_given_up(failover: FailoverStatus | None) -> str:
+    """Say that a failed task is not tried again, and what could change that."""
+    text = "is not tried again"
+    if failover and failover.revives_on:
+        text += f" unless a task succeeds on {' or '.join(failover.revives_on)}"
+    if failover and failover.advice:
+        text += f" ({failover.advice})"
+    return text

@@ -1,26 +1,39 @@
 """Describes the entries of a job's list of providers, and the wait of its queued tasks."""
 
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
+from enum import StrEnum, auto
 from math import ceil
 from typing import assert_never
 
 from msgspec import Struct
 
 from cluster_reconciler.actors.reports.waits import ShownWait, wait_for_named
-from cluster_reconciler.decider import ClusterState, ExpandedShape
+from cluster_reconciler.actors.system.text import counted, listed
+from cluster_reconciler.decider import ClusterState, ExpandedShape, JobResult, ManagedNode
 from cluster_reconciler.decider.addresses import address_of
-from cluster_reconciler.decider.lives.entries import lacks_machine
-from cluster_reconciler.decider.state import SET_ASIDE, Availability, Backlog, EntryState, has_slot
+from cluster_reconciler.decider.lives.entries import is_in_scheduler_queue, lacks_machine
+from cluster_reconciler.decider.lives.groups import max_failures_of
+from cluster_reconciler.decider.retry import END_OF_TIME
+from cluster_reconciler.decider.state import (
+    SET_ASIDE,
+    Availability,
+    Backlog,
+    EntryState,
+    TrackRecord,
+    has_slot,
+    life_of,
+)
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.messages import (
     LogicalNodeId,
     NodeGroupId,
     ProviderKind,
+    Room,
     WaitKind,
 )
-from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.addresses import group_of, natural_order
 from cluster_reconciler.messages.group import ListedProvider
 
 
@@ -34,6 +47,15 @@ class EntryError(Struct, frozen=True, gc=False):
     """Whether a call failed before the machine had an address, and will until the user acts."""
 
 
+class NoMove(StrEnum):
+    """Says why the tasks in a scheduler's queue do not leave it for an open entry."""
+
+    ONLY_FAILED = auto()
+    VAIN_VISIT = auto()
+    """A task has asked the entry, and got no machine."""
+    NO_ROOM = auto()
+
+
 class EntryStatus(Struct, frozen=True, gc=False):
     """The status of one entry in a job's list of providers."""
 
@@ -43,7 +65,7 @@ class EntryStatus(Struct, frozen=True, gc=False):
     wait: timedelta
     state: Availability
     opens_in: timedelta | None
-    """The time until a closed or resting entry opens, if tasks go on waiting."""
+    """The time until a closed, resting or failing entry gets a task, if tasks go on waiting."""
     running: tuple[LogicalNodeId, ...]
     """The tasks whose commands are known to run here."""
     waiting: tuple[LogicalNodeId, ...]
@@ -56,6 +78,11 @@ class EntryStatus(Struct, frozen=True, gc=False):
     """The job's own `parallel`, if its tasks have reached it."""
     needs_user: bool = False
     """Whether the provider gives no machine until the user acts."""
+    billing: tuple[LogicalNodeId, ...] = ()
+    """Those of the `waiting` tasks that have a rented machine."""
+    is_pausing: bool = False
+    """Whether a failing entry still gets a single task after each pause."""
+    no_move: NoMove | None = None
 
 
 def entry_statuses(
@@ -69,11 +96,15 @@ def entry_statuses(
         held = [n for n in state.nodes.values() if n.record.group_id == name and has_slot(n)]
         held.sort(key=lambda node: (not lacks_machine(node), node.attempt))
         limit = desired.lives[name].parallel
+        backlog = state.backlogs.get(name, Backlog())
+        billed = {node.record.logical_node_id for node in held if node.bill}
         for entry in entries.values():
             here = [node.record for node in held if node.record.desired.provider == entry.provider]
             decided = _state_of(entry, name, state)
             error = errors.get((name, entry.provider))
             is_full = decided.availability in {Availability.FULL, Availability.RESTING}
+            waiting = tuple(task.logical_node_id for task in here if not task.ready)
+            until = backlog.records.get(entry.provider, TrackRecord()).set_aside_until
             yield EntryStatus(
                 group=name,
                 provider=entry.provider,
@@ -82,11 +113,61 @@ def entry_statuses(
                 state=decided.availability,
                 opens_in=_time_until(decided.until, now) if decided.until else None,
                 running=tuple(task.logical_node_id for task in here if task.ready),
-                waiting=tuple(task.logical_node_id for task in here if not task.ready),
+                waiting=waiting,
                 last_error=error.cause if error and not (is_full and error.had_machine) else None,
                 needs_user=error is not None and error.needs_user,
                 job_limit=limit if limit and len(held) >= limit else None,
+                billing=tuple(sorted(billed.intersection(waiting), key=natural_order)),
+                is_pausing=until is not None and until < END_OF_TIME,
+                no_move=_why_no_move(entry.provider, backlog, held),
             )
+
+
+def _why_no_move(
+    provider: ProviderKind, backlog: Backlog, held: Sequence[ManagedNode]
+) -> NoMove | None:
+    def could_come(task: ManagedNode) -> bool:
+        is_elsewhere = task.record.desired.provider != provider
+        is_allowed = provider in (life_of(task).goes_to or (provider,))
+        return is_elsewhere and is_allowed and is_in_scheduler_queue(task)
+
+    if not any(map(could_come, held)):
+        return None
+    if backlog.records.get(provider, TrackRecord()).has_only_failed:
+        return NoMove.ONLY_FAILED
+    room = backlog.seen.get(provider)
+    if provider in backlog.visits or (room is Room.UNKNOWN and provider in backlog.rests):
+        return NoMove.VAIN_VISIT
+    return NoMove.NO_ROOM if room is Room.FULL else None
+
+
+def failure_warnings(
+    state: ClusterState,
+    desired: ExpandedShape,
+    errors: Mapping[tuple[NodeGroupId, str], EntryError],
+) -> Iterator[str]:
+    """Yield a warning for each job that waits for machines although its tasks have only failed.
+
+    With a typo in its command, such a job may wait for hours in a scheduler's queue.
+    """
+    for name, backlog in state.backlogs.items():
+        failed_on = [provider for provider, one in backlog.records.items() if one.has_failure]
+        has_success = any(record.has_success for record in backlog.records.values())
+        if has_success or not (failed_on and backlog.since and name in desired.provider_lists):
+            continue
+        lives = (life_of(task) for task in state.nodes.values() if task.record.group_id == name)
+        failed = sum(bool(life.goes_to) or life.outcome is JobResult.FAILED for life in lives)
+        if not failed:
+            continue
+        text = f"{name} has had no success, and {counted(failed, 'task')} failed"
+        text += f" on {listed(failed_on)}"
+        error = errors.get((name, failed_on[0]))
+        if error and error.had_machine:
+            text += f" (last: {error.cause})"
+        text += "; if the command is at fault, fix it and `apply`"
+        if desired.lives[name].count > 1 and max_failures_of(name, desired) is None:
+            text += "; `max_failures` skips the rest of a sweep that keeps failing"
+        yield text
 
 
 def _state_of(entry: ListedProvider, group: NodeGroupId, state: ClusterState) -> EntryState:
@@ -122,13 +203,40 @@ def wait_for_provider(group: NodeGroupId, state: ClusterState, desired: Expanded
     return ShownWait(text, None, WaitKind.PROVIDER)
 
 
-def _any_of(names: list[ProviderKind]) -> str:
+def wait_to_fail_over(
+    group: NodeGroupId, targets: Sequence[ProviderKind], state: ClusterState, now: datetime
+) -> ShownWait:
+    """Return the wait of a queued task that only `targets` may take.  A last try follows it."""
+    backlog = state.backlogs.get(group, Backlog())
+    places = []
+    for provider in targets:
+        entry = backlog.entries.get(provider, EntryState(Availability.OPEN))
+        if entry.availability is Availability.CLOSED and entry.until:
+            places.append(f"{provider} (opens in {format_duration(_time_until(entry.until, now))})")
+        else:
+            places.append(provider)
+    return ShownWait(f"room on {_any_of(places)}", backlog.stalls_at, WaitKind.PROVIDER)
+
+
+def _any_of(names: Sequence[str]) -> str:
     *others, last = names
     return f"{', '.join(others)} or {last}" if others else last
 
 
 def entry_text(entry: EntryStatus) -> str:
     """Say what the entry does, and if it takes no task, why not and what would change that."""
+    text = _state_text(entry)
+    if entry.state in {Availability.OPEN, Availability.AT_LIMIT, Availability.FULL}:
+        return text
+    # An entry that takes no task may still have some.
+    if entry.billing:
+        return f"still pays for the machines of {listed(entry.billing)}; {text}"
+    if entry.waiting and entry.state is not Availability.RESTING:
+        return f"still holds {listed(entry.waiting)}; {text}"
+    return text
+
+
+def _state_text(entry: EntryStatus) -> str:
     error = f"; last error: {entry.last_error}" if entry.last_error else ""
     opens = "works; takes further tasks" if entry.running else "opens"
     match entry.state:
@@ -147,15 +255,41 @@ def entry_text(entry: EntryStatus) -> str:
             when = format_duration(entry.opens_in or timedelta(seconds=1))
             return f"full: a task got no machine there, so it is not asked for {when}{error}"
         case Availability.FAILING:
-            way_out = f"`hosts resume {shlex.quote(entry.provider)}` lets it back in"
-            return f"set aside: tasks have failed on it; {way_out}{error}"
+            way_out = f"{_resume(entry)} lets it back in"
+            return f"set aside: tasks have failed on it{_next_chance(entry)}; {way_out}{error}"
         case Availability.BUDGET_SPENT:
             return "set aside: the budget is spent; raise budget.total and `apply`"
         case _:
             assert_never(entry.state)
 
 
+def _resume(entry: EntryStatus) -> str:
+    return f"`hosts resume {shlex.quote(entry.provider)}`"
+
+
+def _next_chance(entry: EntryStatus) -> str:
+    if entry.opens_in:
+        return f", and it gets one more in {format_duration(entry.opens_in)}"
+    return ", so it gets one at a time" if entry.is_pausing else ""
+
+
+def _no_move_text(entry: EntryStatus, reason: NoMove) -> str:
+    text = "no task leaves a scheduler's queue for it"
+    match reason:
+        case NoMove.ONLY_FAILED:
+            return f"{text}, since tasks have only failed here; {_resume(entry)} forgets that"
+        case NoMove.VAIN_VISIT:
+            return f"{text}, since one got no machine here; {_resume(entry)} allows another try"
+        case NoMove.NO_ROOM:
+            return f"{text} until it is seen to have room"
+        case _:
+            assert_never(reason)
+
+
 def _activity(entry: EntryStatus, error: str) -> str:
+    if entry.no_move and entry.state is Availability.OPEN and not entry.waiting:
+        activity = "works" if entry.running else "open"
+        return f"{activity}, but {_no_move_text(entry, entry.no_move)}"
     if entry.job_limit and not entry.waiting:
         activity = "works" if entry.running else "has no task"
         return f"{activity}; the job's parallel = {entry.job_limit} limits all providers together"

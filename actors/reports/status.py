@@ -17,7 +17,12 @@ from cluster_reconciler.actors.reports import location
 from cluster_reconciler.actors.reports.changes import Changes, Stall, on_trial
 from cluster_reconciler.actors.reports.life_status import LifeStatuses
 from cluster_reconciler.actors.reports.money import spend_of, wait_for_budget
-from cluster_reconciler.actors.reports.provider_lists import EntryError, EntryStatus, entry_statuses
+from cluster_reconciler.actors.reports.provider_lists import (
+    EntryError,
+    EntryStatus,
+    entry_statuses,
+    failure_warnings,
+)
 from cluster_reconciler.actors.reports.unlisted import NONE_UNLISTED, Unlisted
 from cluster_reconciler.actors.reports.waits import (
     NO_WAIT,
@@ -60,6 +65,7 @@ from cluster_reconciler.messages import (
 )
 from cluster_reconciler.messages.addresses import natural_order
 from cluster_reconciler.messages.pools import is_pool
+from cluster_reconciler.messages.provider_lists import FailoverStatus
 
 
 class FailureNote(Struct, frozen=True, gc=False):
@@ -205,6 +211,8 @@ class NodeStatus(Struct, frozen=True, gc=False):
     """The entries of `outputs` that exist, but to which the successful job has written no file."""
     needs_user: bool = False
     """Whether the node's wait in a scheduler's queue may last until the user acts."""
+    failover: FailoverStatus | None = None
+    """Where a task of a list has used up its tries, and what may follow.  A success clears it."""
 
 
 class StatusCounts(Struct, frozen=True, gc=False):
@@ -341,6 +349,7 @@ def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
 
     trials, nodes = on_trial(state, desired, now), tuple(map(status_of, shown))
     nodes = _with_trials(_with_lives_and_stops(nodes, lives, desired), trials)
+    of_lists = failure_warnings(listed_state, desired, provider_errors)
     return ClusterStatus(
         at=now,
         run_id=desired.shape.run_id,
@@ -350,7 +359,7 @@ def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
         counts=_counts(nodes, unlisted),
         nodes=nodes,
         requeue_at=requeue_at,
-        warnings=warnings + changes.warnings,
+        warnings=(*warnings, *changes.warnings, *of_lists),
         stalled=changes.stalled,
         finished=lives.groups.have_finished(desired),
         failure=lives.first_failure(),

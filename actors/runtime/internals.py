@@ -152,11 +152,12 @@ class ClusterInternals:
         return sorted({group.provider for group in groups if group.group_id in avoiding})
 
     def is_set_aside(self, provider: str) -> bool:
-        """Return whether failures or a vain visit may keep tasks from this entry of a list."""
+        """Return whether failures or refusals may keep tasks from this entry of a list."""
         name = ProviderKind(provider)
         for backlog in self.view.backlogs.values():
             record = backlog.records.get(name, TrackRecord())
-            if record.has_failure or record.is_unusable or name in backlog.visits:
+            was_refused = name in backlog.visits or name in backlog.rests
+            if record.has_failure or record.is_unusable or was_refused:
                 return True
         return False
 

@@ -12,7 +12,7 @@ with a single try, or one that exits with a final code, never runs again.
 """
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -29,9 +29,19 @@ from cluster_reconciler.decider.lives.failing_providers import (
 )
 from cluster_reconciler.decider.lives.groups import may_bring_save
 from cluster_reconciler.decider.lives.hosts import STRIKES
-from cluster_reconciler.decider.state import ManagedNode, has_slot, life_of, lifecycle_of
+from cluster_reconciler.decider.plan import ExpandedShape
+from cluster_reconciler.decider.state import (
+    Backlog,
+    ClusterState,
+    ManagedNode,
+    TrackRecord,
+    has_slot,
+    life_of,
+    lifecycle_of,
+)
 from cluster_reconciler.messages import LogicalNodeId, ProviderKind
 from cluster_reconciler.messages.group import ListedProvider
+from cluster_reconciler.messages.provider_lists import FailoverStatus
 
 # -- one task -------------------------------------------------------------------------------------
 
@@ -62,6 +72,13 @@ def tried_providers(task: ManagedNode) -> set[ProviderKind]:
     if life.outcome is JobResult.FAILED or may_fail_over(task):
         tried.add(task.record.desired.provider)  # A lost machine leaves no setback.
     return tried.union(life.waited_in_vain)
+
+
+def _is_blameless(task: ManagedNode, works: Callable[[str], bool]) -> bool:
+    """Return whether the task's command has failed only on providers that do not seem to work."""
+    life = life_of(task)
+    failed_on = {task.record.desired.provider, *(one.host for one in life.provider_setbacks)}
+    return has_own_failure(life) and not any(map(works, failed_on))
 
 
 def _waits(task: ManagedNode) -> bool:
@@ -99,6 +116,47 @@ def _called_back(task: ManagedNode, in_vain: Targets) -> ManagedNode:
     life = tries.with_one_left(task, life_of(task))
     return replace(
         task, life=replace(life, goes_to=(), waited_in_vain=life.waited_in_vain + in_vain)
+    )
+
+
+# -- what the user is told ------------------------------------------------------------------------
+
+
+def failover_status(
+    task: ManagedNode, state: ClusterState, desired: ExpandedShape
+) -> FailoverStatus | None:
+    """Describe a task of a list that has used up its tries somewhere, and has not succeeded."""
+    life = life_of(task)
+    group = task.record.group_id
+    entries = desired.provider_lists.get(group)
+    has_failed = life.outcome is JobResult.FAILED
+    if entries is None or not (has_failed or life.goes_to or life.waited_in_vain):
+        return None
+    if has_shown_success(task) and not has_failed:
+        return None
+    places = [ProviderKind(setback.host) for setback in life.provider_setbacks]
+    if has_failed:
+        places.append(task.record.desired.provider)
+    failed_on = tuple(name for name in dict.fromkeys(places) if name in entries)
+    if not (has_failed and may_fail_over(task)):
+        return FailoverStatus(failed_on, awaits=life.goes_to if _waits(task) else ())
+    records = defaultdict(TrackRecord, state.backlogs.get(group, Backlog()).records)
+    ruled_out = tried_providers(task).union(desired.out_of_budget)
+    untried = [
+        entry
+        for entry in entries.values()
+        if entry.provider not in ruled_out and not records[entry.provider].is_unusable
+    ]
+    is_blameless = _is_blameless(task, lambda name: records[ProviderKind(name)].works)
+    willing = [entry.provider for entry in untried if entry.failover or is_blameless]
+    revives_on = tuple(name for name in willing if not records[name].has_success)
+    # The key is of no use on an entry where tasks have only failed.
+    keyless = [entry.provider for entry in untried if not entry.failover]
+    helpful = [name for name in keyless if not records[name].has_only_failed]
+    helpful.sort(key=lambda name: not records[name].has_success)
+    has_other_tasks = desired.lives[group].count > 1
+    return FailoverStatus(
+        failed_on, revives_on=revives_on if has_other_tasks else (), needs_key_on=tuple(helpful)
     )
 
 
@@ -179,9 +237,7 @@ class Failovers:
                 yield revised
 
     def _after_last_try(self, task: ManagedNode, usable: Sequence[ListedProvider]) -> ManagedNode:
-        life = life_of(task)
-        failed_on = {task.record.desired.provider, *(one.host for one in life.provider_setbacks)}
-        is_blameless = has_own_failure(life) and not any(map(self._history.works, failed_on))
+        is_blameless = _is_blameless(task, self._history.works)
         willing = [entry for entry in usable if entry.failover or is_blameless]
         targets = self._untried(task, willing)
         return _sent_to(task, targets) if targets else task

@@ -32,6 +32,7 @@ from cluster_reconciler.decider.notices import (
     ProviderSetAside,
 )
 from cluster_reconciler.decider.plan import ExpandedShape
+from cluster_reconciler.decider.retry import END_OF_TIME
 from cluster_reconciler.decider.revision import UNCHANGED, NodeRevision, Revision, Situation
 from cluster_reconciler.decider.state import (
     Availability,
@@ -77,6 +78,8 @@ class _JobIndex:
     def __init__(self) -> None:
         self.history = ProviderHistory()
         self.failovers = Failovers(self.history)
+        self.announced: set[ProviderKind] = set()
+        """The providers that the user was told are set aside, and not yet that they are cleared."""
 
     def note(self, task: ManagedNode, desired: ExpandedShape) -> None:
         life = life_of(task)
@@ -179,6 +182,7 @@ class ListPolicy:
             job.note(task, desired)
         if earlier := self._jobs.get(name):
             job.history.unusable = earlier.history.unusable
+            job.announced = earlier.announced
         return job
 
     def find_room(self, situation: Situation) -> Revision:
@@ -196,7 +200,7 @@ class ListPolicy:
             judged = replace(old, records=self._records(name, situation.desired))
             step = self._advance(name, judged, groups, situation)
             backlogs[name] = step.backlog
-            notices += _changed_verdicts(name, old, step.backlog, self._jobs[name].history)
+            notices += _changed_verdicts(name, step.backlog, self._jobs[name])
             leaving += (_leaving(task, step.backlog) for task in step.leaving)
             moments += step.moments
         return Revision(
@@ -289,13 +293,19 @@ def _leaving(task: ManagedNode, backlog: Backlog) -> NodeRevision:
 
 
 def _changed_verdicts(
-    group: NodeGroupId, old: Backlog, new: Backlog, history: ProviderHistory
+    group: NodeGroupId, backlog: Backlog, job: _JobIndex
 ) -> Iterator[PolicyNotice]:
-    """Yield a notice for each provider that has just been set aside, or taken back."""
-    for provider, state in new.entries.items():
-        before = old.entries.get(provider)
-        was_set_aside = before is not None and before.availability is Availability.FAILING
-        if state.availability is Availability.FAILING and not was_set_aside:
-            yield ProviderSetAside(provider, group, history.witnesses(provider))
-        elif was_set_aside and new.records[provider].set_aside_until is None:
-            yield ProviderCleared(provider, group)
+    """Yield a notice for each provider that has just been set aside, or cleared.
+
+    A failing entry is open whenever the job has no alternative.  That is no news.
+    """
+    for provider, state in backlog.entries.items():
+        until = backlog.records[provider].set_aside_until
+        if provider in job.announced:
+            if until is None:
+                job.announced.remove(provider)
+                yield ProviderCleared(provider, group)
+        elif state.availability is Availability.FAILING:
+            job.announced.add(provider)
+            witnesses = job.history.witnesses(provider)
+            yield ProviderSetAside(provider, group, witnesses, is_pause=until != END_OF_TIME)

@@ -350,7 +350,7 @@ def nodes_lines(
 
     Failing nodes are listed first, and idle nodes second.  Each has an explanation below its row.
     """
-    nodes = sorted(nodes, key=lambda node: (node.error is None, not node.is_idle))
+    nodes = sorted(nodes, key=lambda node: (not (node.error or node.failover), not node.is_idle))
     optional = [
         {"PROVIDER": n.provider if with_provider and n.provider else None}
         | _usage_cells(n)
@@ -370,6 +370,8 @@ def nodes_lines(
         yield row
         if node.error:
             yield f"    {printable(node.error)}"
+        if failover := str(node.failover or ""):
+            yield printable(f"    {failover}")
         if node.is_idle:
             yield f"    {_idle_text(node)}"
 
@@ -400,6 +402,7 @@ def node_lines(status: RunStatus, *, verbose: bool = False) -> Iterator[str]:
         "remarks": "; ".join(node.remarks),
         "cause": node.error if node.result else None,
         "last failure": None if node.result == "failed" else failure or node.error,
+        "failover": str(node.failover or ""),
         "provider": node.provider,
         "runs on": node.runs_on,
         "host": node.host,

@@ -179,7 +179,11 @@ def why_unsuccessful(status: RunStatus) -> str | None:
     jobs = jobs_of(status)
     if failed := [node for node in jobs if node.state == "failed"]:
         cause = status.failure or f"{failed[0].node}: {failed[0].error}"
-        return f"{len(failed)} of {counted(len(jobs), 'job')} failed: {cause}"
+        text = f"{len(failed)} of {counted(len(jobs), 'job')} failed: {cause}"
+        for job in failed:
+            if job.failover and job.failover.advice:
+                return f"{text}; for {job.node}, {job.failover.advice}"
+        return text
     if status.failure and (skipped := sum(node.state == "skipped" for node in jobs)):
         return f"{skipped} of {counted(len(jobs), 'job')} could not run: {status.failure}"
     if jobs and all(node.state == "cancelled" for node in jobs):

@@ -11,6 +11,7 @@ from msgspec.structs import force_setattr, replace
 
 from cluster_reconciler.actors.logs.entries import LogLine as LogLine  # noqa: PLC0414 - a report too
 from cluster_reconciler.actors.logs.entries import RunEvent as RunEvent  # noqa: PLC0414
+from cluster_reconciler.messages.provider_lists import FailoverStatus
 from cluster_reconciler.messages.uncoded import wait_kind_of
 
 RunState = Literal[
@@ -144,7 +145,7 @@ class EntryView(Struct, frozen=True):
     text: str = ""
     """The state for people, with its cause and the way out."""
     opens_in: float | None = None
-    """The seconds until a closed or resting entry opens, if tasks go on waiting."""
+    """The seconds until a closed, resting or failing entry gets a task, if tasks go on waiting."""
     waits_for: str | None = None
     """What a task that it holds but does not run waits for, in the provider's own words."""
     last_error: str | None = None
@@ -315,6 +316,8 @@ class NodeView(Struct, frozen=True, gc=False):
     """
     unwritten_outputs: tuple[str, ...] = ()
     """The entries of `outputs` that exist, but to which the successful job has written no file."""
+    failover: FailoverStatus | None = None
+    """Where a task of a list has used up its tries, and what may follow.  A success clears it."""
 
     @property
     def is_service(self) -> bool:
@@ -338,6 +341,7 @@ class NodeView(Struct, frozen=True, gc=False):
             usage=None,
             is_idle=False,
             needs_user=False,
+            failover=self.failover and self.failover.at_rest(),
         )
 
 

@@ -45,8 +45,10 @@ def with_account(view: NodeView, account: JobAccount | None) -> NodeView:
     if account.provider and (view.attempt != account.attempt or not view.provider):
         view = replace(view, provider=account.provider)
     known_cost = view.cost if view.attempt == account.attempt else None
+    failover = view.failover if account.outcome != "succeeded" else None
     return replace(
         view,
+        failover=failover and failover.at_rest(),
         state=account.outcome,
         result=account.result,
         error=account.cause or None,

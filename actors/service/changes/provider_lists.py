@@ -1,12 +1,13 @@
-"""Tells a plan where the tasks of jobs that list providers are, and what a shorter list does."""
+"""Tells a plan where the tasks of jobs that list providers are, and what a new list does."""
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
 from cluster_reconciler.actors.shapes.comparison import PlacedTask
 from cluster_reconciler.actors.shapes.plans import PlanReport
-from cluster_reconciler.actors.system.text import listed, printable
+from cluster_reconciler.actors.system.text import counted, listed, printable
 from cluster_reconciler.decider import ManagedNode
+from cluster_reconciler.decider.lives.failover import may_fail_over, tried_providers
 from cluster_reconciler.decider.state import is_live, life_of
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId
 
@@ -43,3 +44,27 @@ def leaving_lines(report: PlanReport, shape: ClusterShape, nodes: _Nodes) -> Ite
         )
     for provider, names in waiting.items():
         yield printable(f"! {listed(names)} would stop waiting at {provider}")
+
+
+def new_failovers(old: ClusterShape, new: ClusterShape) -> list[tuple[str, str]]:
+    """Return the group and the provider of each entry to which an edit adds `failover`."""
+
+    def with_key(shape: ClusterShape) -> list[tuple[str, str]]:
+        return [(g.group_id, e.provider) for g in shape.groups for e in g.providers if e.failover]
+
+    known = with_key(old)
+    return [key for key in with_key(new) if key not in known]
+
+
+def revival_lines(
+    report: PlanReport, entries: Sequence[tuple[str, str]], nodes: _Nodes
+) -> Iterator[str]:
+    """Say which failed tasks these entries may take, each given as a group and a provider."""
+    kept = (LogicalNodeId(plan.node) for plan in report.nodes if plan.change == "kept")
+    failed = [task for task in map(nodes.get, kept) if task and may_fail_over(task)]
+    for group, provider in entries:
+        tasks = (task for task in failed if task.record.group_id == group)
+        names = [t.record.logical_node_id for t in tasks if provider not in tried_providers(t)]
+        if names:
+            count = counted(len(names), "failed task")
+            yield printable(f"! {count} may run again on {provider}: {listed(names)}")

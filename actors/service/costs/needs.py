@@ -26,6 +26,7 @@ from cluster_reconciler.messages import (
     LogicalNodeSpec,
     RunNodeGroupSpec,
 )
+from cluster_reconciler.messages.conflicts import lifecycle_of
 from cluster_reconciler.messages.spec_changes import SpecChange, change_between, is_same_work
 
 
@@ -61,6 +62,8 @@ class EntryLimits(Struct, frozen=True):
     """The number of tasks that the job's providers share."""
     is_finished: bool
     """Whether all tasks have ended.  They count nevertheless, since `restart` shows no quote."""
+    failover: bool = False
+    """Whether it takes the tasks that have failed elsewhere.  A job with one try has none."""
 
     @property
     def at_once(self) -> int:
@@ -119,6 +122,7 @@ class Need(Struct, frozen=True):
             return True
         return (
             self.entry.wait < old.entry.wait
+            or (self.entry.failover and not old.entry.failover)
             or self.entry.parallel > old.entry.parallel
             or (self.group.parallel or inf) > (old.group.parallel or inf)
         )
@@ -254,7 +258,7 @@ def _needs_of_list(
 
     Each entry may get any unfinished task: one that runs elsewhere may lose its machine, and
     `start` brings back a stopped one without a quote.  A failed task may get its tries back once
-    another has succeeded elsewhere.
+    another has succeeded elsewhere, or at any time from an entry with `failover`.
     """
     done = set[str]()
     failed = set[str]()
@@ -272,7 +276,12 @@ def _needs_of_list(
                 own[spec.logical_node_id] = node.price
     done.update(shape.cancelled)
     unfinished = [task for task in shape.tasks_of(group) if task not in done]
-    tasks = [*unfinished, *sorted(failed)] if unfinished else [*shape.tasks_of(group)]
+    takers = {entry.provider for entry in group.providers if entry.failover}
+    if lifecycle_of(group).tries == 1:
+        takers.clear()
+    may_revive = any(takers - {known[task].spec.provider} for task in failed)
+    goes_on = bool(unfinished) or may_revive
+    tasks = [*unfinished, *sorted(failed)] if goes_on else [*shape.tasks_of(group)]
     waits = {str(entry.provider): entry.wait for entry in group.providers}
     for provider, own in kept.items():
         if provider not in paid or not tasks:
@@ -283,7 +292,8 @@ def _needs_of_list(
             outgoing = own.keys() & pinned  # `restart` replaces these without a quote.
             waiting = tuple(task for task in tasks if task not in own or task in outgoing)
             wait = waits.get(provider, timedelta(0))
-            entry = EntryLimits(wait, group.parallel or inf, len(tasks), not unfinished)
+            limit = group.parallel or inf
+            entry = EntryLimits(wait, limit, len(tasks), not goes_on, provider in takers)
             yield Need(alone, tuple(own.values()), waiting, entry, pinned, len(outgoing))
         elif own:
             yield Need(alone, tuple(own.values()), ())

@@ -52,6 +52,22 @@ def judge_lists(each: CheckedOnEach, *, is_whole: bool) -> None:
             document.conflict(key_path, cause, remedy)
         if is_whole and group.boot.is_job:
             _judge_entries(each, path, group)
+        _judge_failover(each, path, group)
+
+
+def _judge_failover(each: CheckedOnEach, path: Path, group: RunNodeGroupSpec) -> None:
+    lifecycle = group.boot.lifecycle
+    if lifecycle is None or not lifecycle.is_job or lifecycle.tries > 1:
+        return
+    cause = "retries = 0"
+    remedy = "raise retries"
+    if lifecycle.restart == "never":
+        cause = 'restart = "never"'
+        remedy = 'write restart = "on-failure"'
+    for entry in each.first.lists[path].entries:
+        if entry.failover:
+            text = f"this does nothing, since with {cause} a task runs only once; {remedy}"
+            each.document.caution((*entry.path, "failover"), text)
 
 
 def _outline(file: str, table: GroupTable, provider: ProviderEntry) -> RunNodeGroupSpec:

@@ -30,7 +30,7 @@ export function judged(status) {
   for (const node of status.nodes) {
     if (!isLive) forgetPresent(node, status.run);
     node.tone = toneOf(node, status.at);
-    const why = whyOf(node, status.at);
+    const why = [whyOf(node, status.at), failoverOf(node)].filter(Boolean).join("; ");
     node.why = why && plain(why);
     if (!members.has(node.group)) members.set(node.group, []);
     members.get(node.group).push(node);
@@ -49,6 +49,7 @@ export function judged(status) {
 /** Without a reconciler, what was last seen says nothing about now. */
 function forgetPresent(node, run) {
   Object.assign(node, { usage: null, is_idle: false, price: null, waits_for: null, wait_kind: null, until: null, has_old_code: false });
+  if (node.failover) node.failover = { ...node.failover, awaits: [], revives_on: [] };
   if (!node.result) node.state = run.state === "ended" ? "stopped" : "unknown";
 }
 
@@ -81,6 +82,20 @@ function whyOf(node, now) {
   return node.missing_outputs.length ? `missing outputs: ${node.missing_outputs.join(", ")}` : silenceOf(node);
 }
 
+/** Where a task of a list has failed, and what may follow, in the words of `status`. */
+function failoverOf({ failover }) {
+  if (!failover) return "";
+  const { failed_on: failedOn, awaits, revives_on: revivesOn, needs_key_on: needsKeyOn } = failover;
+  return [
+    failedOn.length && `has failed on ${failedOn.join(", ")}`,
+    awaits.length && `goes only to ${awaits.join(" or ")}`,
+    awaits.length && failedOn.length && `\`hosts resume ${failedOn[0]}\` lets it go back`,
+    awaits.length && "`cancel` gives it up",
+    revivesOn.length && `runs again if a task succeeds on ${revivesOn.join(" or ")}`,
+    needsKeyOn.length && `\`failover = true\` in the entry ${needsKeyOn[0]} would let it run there`,
+  ].filter(Boolean).join("; ");
+}
+
 const silenceOf = ({ usage }) => (usage?.silent_for >= SILENT_S ? `no output for ${span(usage.silent_for)}` : "");
 
 export const staleOf = (node) => node.stale?.join("; ");
@@ -90,7 +105,7 @@ export const oldCodeOf = (node) =>
 
 /** A wait that the shape asks for, with `after`, `parallel` or a list of providers, is no cause for concern. */
 export const waitsAsPlanned = (node) =>
-  node.tone === "wait" && !node.error && ["after", "parallel", "provider"].includes(node.wait_kind);
+  node.tone === "wait" && !node.error && !node.failover && ["after", "parallel", "provider"].includes(node.wait_kind);
 
 /** Causes that differ only in names and numbers are one cause, unless the exit codes differ. */
 function causeOf(node) {

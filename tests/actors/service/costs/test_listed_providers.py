@@ -41,11 +41,12 @@ def project(tmp_path, monkeypatch):
     assert "create" not in selling_plug_in.calls
 
 
-def sweep(*entries, group="count = 9", budget="total = 30", mood=""):
+def sweep(*entries, group="count = 9", budget="total = 30", mood="", restart="never"):
     Path("cluster.toml").write_text(
         f'name = "sweep"\nbudget = {{ {budget} }}\n[providers.cheap]\n{SHOP}\nmood = "{mood}"\n'
         f'[providers.dear]\n{SHOP}\nmood = "types"\n'
-        f'[groups.w]\nprovider = [{", ".join(entries)}]\ncommand = "true"\nrestart = "never"\n{group}'
+        f'[groups.w]\nprovider = [{", ".join(entries)}]\ncommand = "true"\n'
+        f'restart = "{restart}"\n{group}'
     )
     return load_shape("cluster.toml")
 
@@ -254,3 +255,36 @@ def test_failed_tasks_are_quoted_while_another_task_may_still_earn_them_a_try():
     quote = change(old, sweep(FREE, DEAR, group="count = 3"), *failed)
 
     assert quote.machines == 2
+
+
+TAKES_FAILED = DEAR.replace(" }", ", failover = true }")
+
+
+@pytest.mark.parametrize(
+    ("group", "words"),
+    [
+        ("count = 9", "at most 3 of those, with 4 tries each: 3 rentals"),
+        ('count = 9\nrestart_on = "new-machine"', "4 tries each: 12 rentals"),
+        ("count = 1\nretries = 1", "at most 1 of those, with 2 tries each: 1 rental"),
+    ],
+)
+def test_the_quote_says_what_a_command_that_fails_everywhere_rents(group, words):
+    quote = start(sweep(FREE, TAKES_FAILED, group=group, restart="on-failure"))
+
+    [line] = (line for line in quote.lines if "failed elsewhere" in line)
+    assert line.endswith(words)
+    assert "failed elsewhere" not in str(start(sweep(FREE, TAKES_FAILED)).lines)
+
+
+def test_adding_failover_needs_consent_and_counts_the_failed_tasks():
+    old = sweep(FREE, DEAR, group="count = 2", restart="on-failure")
+    new = sweep(FREE, TAKES_FAILED, group="count = 2", restart="on-failure")
+    done = task(old, 0, "process", is_done=True)
+    failed = Known(task(old, 1, "process").spec, None, is_done=True)
+
+    quote = change(old, new, done, failed)
+
+    assert (quote.machines, quote.per_hour) == (1, 2)
+    assert "only if finished" not in str(quote.lines)
+    assert change(old, new).machines == 2
+    assert change(new, old) is None

@@ -16,6 +16,7 @@ from cluster_reconciler.actors.runtime.arguments import refuse_unable_providers
 from cluster_reconciler.actors.service.python_shape import content_of, keys_of
 from cluster_reconciler.actors.shapes.schema.json_schema import json_schema
 from cluster_reconciler.actors.shapes.shape_file import load, load_shape
+from cluster_reconciler.actors.store.file import Stored, version_of
 from cluster_reconciler.executors.kinds.plug_in_proxy import proxy_of
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.executors.providers.process import ProcessProvider
@@ -306,3 +307,27 @@ def test_failover_arrives_from_a_file_from_python_and_in_the_file_that_up_writes
     for found in written, group, started:
         assert [entry.failover for entry in found.providers] == [False, True]
     assert Path("mine.json").read_text().count("failover") == 1
+
+
+WITH_KEY = '["process",\n{ name = "lab", failover = true }]'
+USELESS_KEYS = {
+    "no other provider": (6, text_of('[{ name = "lab", failover = true }]')),
+    "with retries = 0": (7, text_of(WITH_KEY, "retries = 0")),
+    'with restart = "never"': (7, text_of(WITH_KEY, 'restart = "never"')),
+}
+
+
+@pytest.mark.parametrize("words", USELESS_KEYS)
+def test_a_failover_that_does_nothing_gets_one_warning(words):
+    line, text = USELESS_KEYS[words]
+
+    [caution] = loading(text).cautions
+
+    assert (words in caution.text, caution.line) == (True, line)
+    assert loading(text_of(WITH_KEY)).cautions == ()
+
+
+def test_a_store_with_the_key_is_refused_by_releases_that_would_drop_it():
+    shapes = (loading(text_of(providers)).loaded.shape for providers in (TWO, WITH_KEY))
+
+    assert [version_of(Stored(shape)) for shape in shapes] == [8, 9]
