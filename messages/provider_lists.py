@@ -1,6 +1,5 @@
 """Says when a job cannot have its list of providers, and where its failed tasks may go."""
 
-import shlex
 from collections.abc import Iterator
 from enum import Enum, auto
 
@@ -69,21 +68,6 @@ class FailoverStatus(Struct, frozen=True, gc=False):
         if not self.needs_key_on:
             return ""
         return f"`failover = true` in the entry {self.needs_key_on[0]} would let it run there"
-
-    def __str__(self) -> str:
-        parts = []
-        if self.failed_on:
-            parts.append(f"has failed on {', '.join(self.failed_on)}")
-        if self.awaits:
-            parts.append(f"goes only to {' or '.join(self.awaits)}")
-            if self.failed_on:
-                parts.append(f"`hosts resume {shlex.quote(self.failed_on[0])}` lets it go back")
-            parts.append("`cancel` gives it up")
-        if self.revives_on:
-            parts.append(f"runs again if a task succeeds on {' or '.join(self.revives_on)}")
-        if self.advice:
-            parts.append(self.advice)
-        return "; ".join(parts)
 
 
 def list_conflicts(group: RunNodeGroupSpec) -> Iterator[tuple[str, str, str]]:

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
 
 from cluster_reconciler.actors.cli.output import aligned
+from cluster_reconciler.actors.control.api.jobs import failover_text
 from cluster_reconciler.actors.reports import events
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.system.text import counted, joined_lines
@@ -104,7 +105,7 @@ def styled_lines(
 def _trouble(node: NodeStatus) -> str:
     parts = []
     if node.failover and (node.failover.is_news or not node.result):
-        parts.append(str(node.failover))
+        parts.append(failover_text(node.failover))
     if cause := node.verdict or node.last_error:
         parts.insert(0, events.cause_of(cause))
     return "; ".join(filter(None, parts))

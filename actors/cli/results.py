@@ -14,6 +14,7 @@ from cluster_reconciler.actors.cli.repeated_causes import RepeatedCauses
 from cluster_reconciler.actors.control.api.costs import why_out_of_budget
 from cluster_reconciler.actors.control.api.jobs import (
     count_incomplete,
+    failover_text,
     jobs_of,
     lists_providers,
     short_path,
@@ -83,7 +84,7 @@ def result_lines(
         if len(row) == 1 and row[0].error and row[0].state != "stopped":
             yield f"    {printable(causes.shortened(row[0].error, row[0].node))}"
         if len(row) == 1 and row[0].failover and row[0].failover.is_news:
-            yield printable(f"    {row[0].failover}")
+            yield printable(f"    {failover_text(row[0].failover)}")
         if missing := Counter(name for node in row for name in node.missing_outputs):
             yield printable(f"    missing outputs: {', '.join(missing)}")
         if note := unwritten_note(name for node in row for name in node.unwritten_outputs):

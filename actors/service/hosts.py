@@ -1,7 +1,7 @@
 """Serves the subcommand `hosts`, using a running cluster's providers or newly created ones."""
 
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 
 from msgspec.structs import replace
 
@@ -72,6 +72,9 @@ def _resume(request: protocol.MarkHosts, cluster: RunningCluster) -> HostList:
         )
     with inner.hosts.changing():
         names += _mark(fleets, run_id, replace(request, hosts=others))
+        for provider in set_aside:
+            with suppress(RequestRefused):  # A host may have its provider's name, but need not.
+                _mark(fleets, run_id, replace(request, hosts=(provider.name,)))
     is_avoided = set_aside or any(map(inner.providers_that_avoid, names))
     if is_avoided and not cluster.is_draining:
         cluster.resume_hosts(names)

@@ -40,6 +40,7 @@ READERS = {
     # The first provider is meant, and the others are handled beside it.
     "actors/records/groups:group_record",
     "actors/records/judge:sources_by_group",
+    "actors/service/changes/no_restart:reverted",
     "actors/service/status_view:_group_views",
     "actors/shapes/comparison:_changes_with_list",
     "actors/shapes/former_settings:with_former",
@@ -47,6 +48,7 @@ READERS = {
     "messages/former_providers:entries_of",
     "messages/provider_lists:_of_entries",
     "messages/shape:node_of",
+    "messages/shape:specs_of",
     # The group has been reduced to one provider already.
     "actors/checks/conformance:_node_like",
     "actors/checks/conformance:prepare",

@@ -15,6 +15,7 @@ from cluster_reconciler.actors.control.api import costs
 from cluster_reconciler.actors.control.api.jobs import (
     NOTHING_TO_RUN,
     ends_for_lack_of_jobs,
+    failover_text,
     jobs_of,
     lists_providers,
     open_lines,
@@ -370,7 +371,7 @@ def nodes_lines(
         yield row
         if node.error:
             yield f"    {printable(node.error)}"
-        if failover := str(node.failover or ""):
+        if failover := failover_text(node.failover):
             yield printable(f"    {failover}")
         if node.is_idle:
             yield f"    {_idle_text(node)}"
@@ -402,7 +403,7 @@ def node_lines(status: RunStatus, *, verbose: bool = False) -> Iterator[str]:
         "remarks": "; ".join(node.remarks),
         "cause": node.error if node.result else None,
         "last failure": None if node.result == "failed" else failure or node.error,
-        "failover": str(node.failover or ""),
+        "failover": failover_text(node.failover),
         "provider": node.provider,
         "runs on": node.runs_on,
         "host": node.host,

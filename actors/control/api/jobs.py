@@ -18,6 +18,7 @@ from cluster_reconciler.messages import ClusterShape, NodeGroupId, Step, WaitKin
 from cluster_reconciler.messages.lifecycle import has_wildcard
 from cluster_reconciler.messages.matrix import Row
 from cluster_reconciler.messages.pools import served_by
+from cluster_reconciler.messages.provider_lists import FailoverStatus
 from cluster_reconciler.messages.start_mode import Mode
 
 NOTHING_TO_RUN = "there is no job to run: each group has count = 0"
@@ -169,6 +170,25 @@ def tally(states: Iterable[str] | Counter[str], incomplete: int = 0) -> str:
         head += f" ({incomplete} with missing outputs)"
     words = sorted(counts, key=lambda word: _ORDER.index(word) if word in _ORDER else len(_ORDER))
     return ", ".join([head, *(f"{counts[word]} {word}" for word in words)])
+
+
+def failover_text(failover: FailoverStatus | None) -> str:
+    """Say where a task of a list has failed and what may follow, or return "" if it has not."""
+    if failover is None:
+        return ""
+    parts = []
+    if failover.failed_on:
+        parts.append(f"has failed on {', '.join(failover.failed_on)}")
+    if failover.awaits:
+        parts.append(f"goes only to {' or '.join(failover.awaits)}")
+        if failover.failed_on:
+            parts.append(f"`hosts resume {shlex.quote(failover.failed_on[0])}` lets it go back")
+        parts.append("`cancel` gives it up")
+    if failover.revives_on:
+        parts.append(f"runs again if a task succeeds on {' or '.join(failover.revives_on)}")
+    if failover.advice:
+        parts.append(failover.advice)
+    return "; ".join(parts)
 
 
 def why_unsuccessful(status: RunStatus) -> str | None:

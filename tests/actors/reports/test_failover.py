@@ -1,6 +1,7 @@
 """What the status and the events say about tasks that fail over, and about their entries."""
 
 from cluster_reconciler.actors.cli.formatting import node_lines
+from cluster_reconciler.actors.control.api.jobs import failover_text
 from cluster_reconciler.actors.reports.events import EventKind
 from cluster_reconciler.actors.reports.provider_lists import entry_text
 from cluster_reconciler.decider.state import Availability
@@ -52,7 +53,7 @@ def test_nothing_of_the_failure_outlives_the_success():
     world = begun(1, "desk", entry("lab", failover=True))
     use_up_tries(world, "g-0")
     world.run(30)
-    assert str(task_of(world).failover) == "has failed on desk"
+    assert failover_text(task_of(world).failover) == "has failed on desk"
 
     world.exit("g-0")
 
@@ -69,7 +70,7 @@ def test_a_failure_without_the_key_names_it():
     use_up_tries(world, "g-0")
 
     advice = "`failover = true` in the entry lab would let it run there"
-    assert str(task_of(world).failover) == f"has failed on desk; {advice}"
+    assert failover_text(task_of(world).failover) == f"has failed on desk; {advice}"
     [text] = said(world, EventKind.GIVEN_UP)
     assert text.startswith(f"failed, and is not tried again ({advice}): ")
 
@@ -78,7 +79,7 @@ def test_a_failed_task_says_that_it_may_revive_only_while_others_go_on():
     world = begun(2, "desk", "lab")
 
     use_up_tries(world, "g-0")
-    assert "runs again if a task succeeds on lab" in str(task_of(world).failover)
+    assert "runs again if a task succeeds on lab" in failover_text(task_of(world).failover)
     assert "unless a task succeeds on lab" in said(world, EventKind.GIVEN_UP)[0]
 
     use_up_tries(world, "g-1")

@@ -94,7 +94,7 @@ def test_a_row_that_runs_out_of_memory_here_succeeds_on_an_ssh_host(user, monkey
     with Lab(user.folder / "lab", QUICK) as lab:
         lab.host()
         Path("cluster.toml").write_text(SWEEP.format(key="", python=python))
-        assert "failover = true" in user("up", 1)
+        assert "failover = true" in user("up", 5)
 
         Path("cluster.toml").write_text(SWEEP.format(key=", failover = true", python=python))
         user("up --resume")

@@ -254,3 +254,21 @@ def test_hosts_are_listed_although_the_exiting_reconciler_has_closed_its_provide
     monkeypatch.setattr(control, "report_of", lambda arguments, _type: arguments)
 
     assert control.ask(run, control.protocol.Hosts()) == ["hosts", "--run=1-a"]
+
+
+@pytest.mark.server
+def test_resume_undoes_the_drain_of_a_host_that_is_named_like_a_provider_with_failures(user, lab):
+    lab.host()
+    (user.folder / "cluster.toml").write_text(
+        f"[providers.h0]\nkind = 'ssh'\nhosts = ['h0']\nssh_config = '{lab.config}'\n"
+        "state_dir = '~/n'\n[groups.t]\ncommand = 'false'\nrestart = 'never'\n"
+        "provider = ['h0', 'process']\n"
+    )
+    user("up -d --keep --no-wait")
+    user("wait", 5)
+    user("hosts drain h0")
+
+    user("hosts resume h0")
+
+    assert user.json("hosts")["hosts"][0]["state"] == "up"
+    user("down")
