@@ -169,8 +169,7 @@ class ProviderHistory:
 
     def works(self, provider: str) -> bool:
         """Return whether the provider has had a success, and tasks do not keep failing on it."""
-        evidence = self._evidence[provider]
-        return evidence.succeeded_at is not None and len(evidence.strikes) < STRIKES
+        return self.record(ProviderKind(provider), is_costly=False).works
 
     def has_success(self, provider: str) -> bool:
         """Return whether a task has succeeded on the provider."""

@@ -170,7 +170,10 @@ class Judge:
         return failing | dict.fromkeys(self._bad, Standing.BAD)
 
     def doubted(self) -> frozenset[str]:
-        """Return the hosts on which `STRIKES` jobs have failed, even if no other does better."""
+        """Return the hosts on which `STRIKES` jobs have failed, even if no other does better.
+
+        Only the replay of 0.7.0's lists asks this.
+        """
         return frozenset(self._failing)
 
     def witnesses(self, name: str) -> Collection[LogicalNodeId]:

@@ -101,10 +101,9 @@ class Moves:
         survey = self._survey
         barred = survey.that_are(Availability.FAILING)
         barred += survey.that_are(Availability.CLOSED)  # An edit has made its `wait` longer.
+        paused = [e for e in survey.entries if survey.is_set_aside(e) and e not in barred]
         tasks = [task for entry in barred for task in entry.asking]
-        for entry in filter(survey.is_set_aside, survey.entries):
-            if entry not in barred:
-                tasks += (task for task in entry.asking if self._must_avoid(task, entry))
+        tasks += (task for e in paused for task in e.asking if self._must_avoid(task, e))
         return [*filter(can_leave, tasks)]
 
     def _must_avoid(self, task: ManagedNode, entry: Entry) -> bool:

@@ -223,3 +223,19 @@ def test_an_edit_in_place_gives_the_place_of_a_waiting_task_to_no_other():
     world.change(sweep(3, entry("memory", 1), entry("lab", 1, failover=True), **keys))
 
     assert world.on("lab") == ["g-0"]
+
+
+def test_an_entry_that_pauses_keeps_the_tasks_that_fail_over_to_it():
+    tasks = sweep(5, entry("memory", 1), entry("lab", 4, failover=True), retries=1)
+    world = Several(tasks, lab=4)
+    world.run(1)
+    world.exit("g-1")
+    world.at["lab"].slots = 3
+    for _ in range(2):
+        world.exit("g-0", code=1)
+
+    for task in "g-2", "g-3", "g-4":
+        world.at["lab"].slots -= 1
+        world.exit(task, code=1)
+
+    assert (world.entries[1], world.node("g-0").attempt) == ("failing", 6)

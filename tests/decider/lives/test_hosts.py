@@ -272,6 +272,14 @@ def test_a_host_is_no_longer_marked_bad_once_enough_of_its_failed_jobs_also_fail
     assert not judge.standings()
 
 
+def test_a_host_is_doubted_but_not_avoided_while_no_other_is_known():
+    lives = {f"g-{n}": Life(host="a", setbacks=(Setback("a", T0, 1),)) for n in range(3)}
+
+    judge = Judge(lives)
+
+    assert (judge.doubted(), judge.standings()) == ({"a"}, {})
+
+
 def test_blaming_a_host_requires_proof_that_the_job_succeeded_on_another_host():
     success = Ending(EndCause.EXIT, T0, result=JobResult.SUCCEEDED)
 

@@ -129,3 +129,20 @@ def test_a_task_keeps_its_place_at_a_failing_scheduler_unless_it_has_one_try(ret
 
     assert world.entries[1] == "failing"
     assert [one.node for one in world.at["batch"].world.live].count("g-4") == queued
+
+
+def test_a_task_that_max_failures_stops_on_its_way_blocks_no_entry():
+    entries = entry("batch", 1), entry("desk", 2), "lab"
+    world = Several(sweep(3, *entries, final_exit_codes=(2,), max_failures=1), desk=2, lab=1)
+    world.at["batch"].script.destroy().refuse("it is away", times=6)
+    world.run(40)
+    world.exit("g-1", code=2)
+    world.at["desk"].slots = world.at["lab"].slots = 0
+    world.at["batch"].script.create().refuse("it is away", times=None)
+    world.lose("g-2")
+    world.run(200)
+
+    world.at["lab"].slots = 1
+    world.run(300)
+
+    assert (world.states["g-0"], world.on("lab")) == ("skipped", ["g-2"])

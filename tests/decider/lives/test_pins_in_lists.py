@@ -349,3 +349,13 @@ def test_an_edit_reopens_the_entry_on_which_begun_tasks_have_failed():
     apply_no_restart(world, trials("desk lab", "abcdefgh", {"desk": "large"}, retries=0))
 
     assert world.on("desk")
+
+
+def test_a_stopped_task_does_not_hold_up_an_edit_that_it_could_not_outlast():
+    world = begun(trials("desk lab", "a"))
+    world.exit("g-0")
+    world.order("stop", "g-0")
+
+    apply_no_restart(world, replace(trials("desk lab", "a"), matrix=()))
+
+    assert (world.wanted.shape.pinned, len(starts(world, "g-0"))) == ((), 1)
