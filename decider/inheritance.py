@@ -26,6 +26,7 @@ from cluster_reconciler.decider.state import (
     Gathering,
     ManagedNode,
     RetryState,
+    VainRequests,
     assignment_of,
 )
 from cluster_reconciler.messages import (
@@ -100,6 +101,7 @@ class Inherited(Struct, frozen=True, gc=False, omit_defaults=True):
     gatherings: dict[NodeGroupId, Gathering] = {}
     waits_since: dict[NodeGroupId, datetime] = {}
     """Since when each job that lists providers has had a task without a machine."""
+    vain_requests: dict[NodeGroupId, VainRequests] = {}
 
 
 def inherited_state(situation: Situation, inherited: Inherited) -> ClusterState:
@@ -116,9 +118,12 @@ def inherited_state(situation: Situation, inherited: Inherited) -> ClusterState:
             node = replace(node, bill=_bill_after_absence(earlier, earlier.bill, now))
             account = account.changed(spec, None, node.bill, now)
         nodes[spec.logical_node_id] = node
-    backlogs = {
-        name: Backlog(min(at, now), taken_over_at=now) for name, at in inherited.waits_since.items()
-    }
+    backlogs = {}
+    for name, since in inherited.waits_since.items():
+        vain = inherited.vain_requests.get(name, VainRequests())
+        backlogs[name] = Backlog(
+            min(since, now), rests=vain.rests, visits=vain.visits, taken_over_at=now
+        )
     gatherings = {
         name: taken_over(gathering, desired.lives[name], now)
         for name, gathering in inherited.gatherings.items()

@@ -35,7 +35,7 @@ def why_failed_over(notice: FailedOver) -> str:
 
 def why_called_back(notice: CalledBack) -> str:
     """Return why a task stops waiting for the providers of its failover."""
-    return f"has got no machine on {listed(notice.awaited)}, so it gets a last try on any provider"
+    return f"can get no machine on {listed(notice.awaited)} now, so it gets a last try on any entry"
 
 
 def why_set_aside(notice: ProviderSetAside) -> str:

@@ -3,7 +3,6 @@
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
-from enum import StrEnum, auto
 from math import ceil
 from typing import assert_never
 
@@ -11,9 +10,9 @@ from msgspec import Struct
 
 from cluster_reconciler.actors.reports.waits import ShownWait, wait_for_named
 from cluster_reconciler.actors.system.text import counted, listed
-from cluster_reconciler.decider import ClusterState, ExpandedShape, JobResult, ManagedNode
+from cluster_reconciler.decider import ClusterState, ExpandedShape, JobResult
 from cluster_reconciler.decider.addresses import address_of
-from cluster_reconciler.decider.lives.entries import is_in_scheduler_queue, lacks_machine
+from cluster_reconciler.decider.lives.entries import lacks_machine
 from cluster_reconciler.decider.lives.groups import max_failures_of
 from cluster_reconciler.decider.retry import END_OF_TIME
 from cluster_reconciler.decider.state import (
@@ -21,6 +20,7 @@ from cluster_reconciler.decider.state import (
     Availability,
     Backlog,
     EntryState,
+    NoMove,
     TrackRecord,
     has_slot,
     life_of,
@@ -30,7 +30,6 @@ from cluster_reconciler.messages import (
     LogicalNodeId,
     NodeGroupId,
     ProviderKind,
-    Room,
     WaitKind,
 )
 from cluster_reconciler.messages.addresses import group_of, natural_order
@@ -45,15 +44,6 @@ class EntryError(Struct, frozen=True, gc=False):
     """Whether the task had got a machine.  If so, this is not why the provider gives none."""
     needs_user: bool
     """Whether a call failed before the machine had an address, and will until the user acts."""
-
-
-class NoMove(StrEnum):
-    """Says why the tasks in a scheduler's queue do not leave it for an open entry."""
-
-    ONLY_FAILED = auto()
-    VAIN_VISIT = auto()
-    """A task has asked the entry, and got no machine."""
-    NO_ROOM = auto()
 
 
 class EntryStatus(Struct, frozen=True, gc=False):
@@ -119,26 +109,8 @@ def entry_statuses(
                 job_limit=limit if limit and len(held) >= limit else None,
                 billing=tuple(sorted(billed.intersection(waiting), key=natural_order)),
                 is_pausing=until is not None and until < END_OF_TIME,
-                no_move=_why_no_move(entry.provider, backlog, held),
+                no_move=backlog.no_moves.get(entry.provider),
             )
-
-
-def _why_no_move(
-    provider: ProviderKind, backlog: Backlog, held: Sequence[ManagedNode]
-) -> NoMove | None:
-    def could_come(task: ManagedNode) -> bool:
-        is_elsewhere = task.record.desired.provider != provider
-        is_allowed = provider in (life_of(task).goes_to or (provider,))
-        return is_elsewhere and is_allowed and is_in_scheduler_queue(task)
-
-    if not any(map(could_come, held)):
-        return None
-    if backlog.records.get(provider, TrackRecord()).has_only_failed:
-        return NoMove.ONLY_FAILED
-    room = backlog.seen.get(provider)
-    if provider in backlog.visits or (room is Room.UNKNOWN and provider in backlog.rests):
-        return NoMove.VAIN_VISIT
-    return NoMove.NO_ROOM if room is Room.FULL else None
 
 
 def failure_warnings(

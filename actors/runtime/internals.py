@@ -151,7 +151,7 @@ class ClusterInternals:
         avoiding = self.view.groups_that_avoid(host)
         return sorted({group.provider for group in groups if group.group_id in avoiding})
 
-    def is_set_aside(self, provider: str) -> bool:
+    def can_resume(self, provider: str) -> bool:
         """Return whether failures or refusals may keep tasks from this entry of a list."""
         name = ProviderKind(provider)
         for backlog in self.view.backlogs.values():

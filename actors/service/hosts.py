@@ -62,7 +62,7 @@ def _resume(request: protocol.MarkHosts, cluster: RunningCluster) -> HostList:
         for kind in inner.providers_that_avoid(host)
         if kind not in fleets
     ]
-    set_aside = [HostView(name, name, "up") for name in request.hosts if inner.is_set_aside(name)]
+    set_aside = [HostView(name, name, "up") for name in request.hosts if inner.can_resume(name)]
     unlisted += set_aside
     names = [host.name for host in unlisted]
     others = tuple(host for host in request.hosts if host not in names)

@@ -10,7 +10,14 @@ from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.store.file import RESERVED_IDS, Stored, StoredAttempt, shared_part
 from cluster_reconciler.actors.store.first_state import FirstState
 from cluster_reconciler.decider import Life, ManagedNode
-from cluster_reconciler.decider.state import ATTEMPT_ID_MAX, DESTROYED, is_live, lifecycle_of
+from cluster_reconciler.decider.lives.backlog import vain_requests
+from cluster_reconciler.decider.state import (
+    ATTEMPT_ID_MAX,
+    DESTROYED,
+    VainRequests,
+    is_live,
+    lifecycle_of,
+)
 from cluster_reconciler.messages import (
     Fetching,
     LogicalNodeId,
@@ -68,6 +75,7 @@ class StoredStateTracker:
         self._restarts = view.restarts()
         self._gatherings = view.gatherings()
         self._waits_since: dict[NodeGroupId, datetime] = {}
+        self._vain_requests: dict[NodeGroupId, VainRequests] = {}
         self._shape = view.desired.shape
         self._draining = view.draining
         self._without_provider = tuple(
@@ -148,8 +156,10 @@ class StoredStateTracker:
         if not (backlogs or self._waits_since):
             return
         since = {name: backlog.since for name, backlog in backlogs.items() if backlog.since}
-        if since != self._waits_since:
+        vain = {name: vain_requests(b) for name, b in backlogs.items() if b.rests or b.visits}
+        if (since, vain) != (self._waits_since, self._vain_requests):
             self._waits_since = since
+            self._vain_requests = vain
             self.version += 1
 
     def _look_at_gangs(self) -> None:
@@ -271,6 +281,7 @@ class StoredStateTracker:
             rented_up_to=self._account.rented_up_to,
             gatherings=gatherings,
             waits_since={n: self._to_wall_time(at) for n, at in self._waits_since.items()},
+            vain_requests=self._vain_requests,
             lost_outputs=dict(self._lost_outputs),
         )
 

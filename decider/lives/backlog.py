@@ -14,7 +14,7 @@ The work grows with the tasks that have an attempt or get one, so a long queue c
 
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 
 from msgspec.structs import replace
 
@@ -35,6 +35,7 @@ from cluster_reconciler.decider.state import (
     EntryState,
     ManagedNode,
     TrackRecord,
+    VainRequests,
     Visit,
     has_slot,
     life_of,
@@ -52,8 +53,8 @@ QueuedFailovers = Mapping[Targets, Collection[LogicalNodeId]]
 """The queued tasks that fail over, by their `Life.goes_to`."""
 
 _NO_FAILOVERS: QueuedFailovers = {}
+_LONG_AGO = datetime(2000, 1, 1, tzinfo=UTC)
 _NO_RECORD = TrackRecord()
-_ASKED = Availability.OPEN, Availability.AT_LIMIT
 
 
 def with_room(
@@ -88,8 +89,15 @@ def without_standstill(backlog: Backlog, span: timedelta) -> Backlog:
     """
     if backlog.since is None:
         return backlog
-    stalls_at = backlog.stalls_at and later(backlog.stalls_at, span)
-    return replace(backlog, since=later(backlog.since, span), stalls_at=stalls_at, seen={})
+    since = later(backlog.since, span)
+    idle_since = backlog.idle_since and later(backlog.idle_since, span)
+    return replace(backlog, since=since, idle_since=idle_since, stalls_at=None, seen={})
+
+
+def vain_requests(backlog: Backlog) -> VainRequests:
+    """Return the part of the backlog that is stored.  Its pauses do not outlast a takeover."""
+    rests = {name: replace(rest, until=_LONG_AGO, times=1) for name, rest in backlog.rests.items()}
+    return VainRequests(rests, backlog.visits)
 
 
 class Survey:
@@ -120,6 +128,7 @@ class Survey:
         some_task_waits = self._queued or any(task in desired.nodes for task in waiting)
         self._since = (self.old.since or now) if some_task_waits else None
         self.visits = self._open_visits() if some_task_waits else {}
+        self._idle_since = (self.old.idle_since or now) if self._is_idle() else None
         self._usable = self._find_usable()
         self._states = {entry.provider: self._state_of(entry) for entry in self.entries}
         """Each entry's state for a task that is bound for it, and so ignores `_set_aside`."""
@@ -175,8 +184,12 @@ class Survey:
         record = self.record(entry)
         if record.set_aside_until or entry.provider not in self._usable:
             return False
-        is_asked = self._states[entry.provider].availability in _ASKED and not entry.rest
-        return record.has_success or entry.machines > 0 or is_asked
+        availability = self._states[entry.provider].availability
+        if record.has_success or (availability is Availability.OPEN and not entry.rest):
+            return True
+        if record.has_failure and any(task.bill for task in entry.attempts):
+            return False  # Keeping the queue for it would make a typo rent more.
+        return entry.machines > 0 or (availability is Availability.AT_LIMIT and not entry.rest)
 
     def _state_of(self, entry: Entry) -> EntryState:
         """Return whether the entry takes a task, or else the first reason why it does not."""
@@ -254,6 +267,7 @@ class Survey:
             rests=rests if self._since else {},
             room=room,
             assigned=assigned,
+            idle_since=self._idle_since,
             stalls_at=self._stalls_at(),
             visits=self.visits,
         )
@@ -291,15 +305,20 @@ class Survey:
 
     # -- times ------------------------------------------------------------------------------------
 
-    def _stalls_at(self) -> datetime | None:
+    def _is_idle(self) -> bool:
+        """Return whether tasks that fail over wait, and the job has no machine and no place."""
+        if self._since is None or any(entry.machines for entry in self.entries):
+            return False
         waiting = [task for entry in self.entries for task in entry.waiting]
-        if not (self._failovers or any(life_of(task).goes_to for task in waiting)):
-            return None
-        has_machine = any(entry.machines for entry in self.entries)
-        if has_machine or any(task.record.lease for task in waiting) or self._since is None:
+        if any(task.record.lease for task in waiting):
+            return False
+        return bool(self._failovers) or any(life_of(task).goes_to for task in waiting)
+
+    def _stalls_at(self) -> datetime | None:
+        if self._idle_since is None:
             return None
         longest_wait = max(entry.wait for entry in self.entries)
-        return self.old.stalls_at or later(later(self.now, longest_wait), IDLE_MAX)
+        return later(later(self._idle_since, longest_wait), IDLE_MAX)
 
     def moments(self) -> Iterator[datetime]:
         """Yield the times at which an entry's state may change, or the job may stall."""

@@ -136,15 +136,15 @@ class Entry:
                 self.rest = self.rest_after(task, asks_again_at)
 
     @property
-    def times_left(self) -> int:
+    def times_abandoned(self) -> int:
         """Count the tasks that gave up on this provider since its number of machines changed."""
         return self.rest.times if self.rest else 0
 
     def rest_after(self, task: ManagedNode, start: datetime) -> Rest:
         """Return the pause in requests that begins at `start`, as `task` leaves this provider."""
-        length = min(doubled(REST, self.times_left), REST_MAX)
+        length = min(doubled(REST, self.times_abandoned), REST_MAX)
         has_queue = task.record.lease is not None
-        return Rest(later(start, length), self.machines, self.times_left + 1, has_queue)
+        return Rest(later(start, length), self.machines, self.times_abandoned + 1, has_queue)
 
     def places(self) -> int:
         """Return how many more tasks may be sent to this provider now."""

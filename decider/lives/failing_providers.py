@@ -88,9 +88,16 @@ def without_setbacks_on(task: ManagedNode, providers: Collection[str]) -> Manage
     """Return the task with its failures on these providers forgotten, so that it may go there."""
     life = life_of(task)
     kept = tuple(setback for setback in life.provider_setbacks if setback.host not in providers)
-    if kept == life.provider_setbacks:
+    in_vain = tuple(name for name in life.waited_in_vain if name not in providers)
+    if kept == life.provider_setbacks and in_vain == life.waited_in_vain:
         return task
-    return replace(task, life=replace(life, provider_setbacks=kept, goes_to=()))
+    goes_to = life.goes_to
+    if goes_to:  # Only these are added, since another entry may rent, or may still be broken.
+        tried = [*(setback.host for setback in life.provider_setbacks), *life.waited_in_vain]
+        forgiven = [ProviderKind(name) for name in tried if name in providers]
+        goes_to = tuple(dict.fromkeys((*goes_to, *forgiven)))
+    life = replace(life, provider_setbacks=kept, goes_to=goes_to, waited_in_vain=in_vain)
+    return replace(task, life=life)
 
 
 def edited_providers(old: ExpandedShape, new: ExpandedShape) -> set[ProviderKind]:

@@ -23,7 +23,14 @@ from cluster_reconciler.decider.lives.entries import (
     refused_at,
 )
 from cluster_reconciler.decider.retry import END_OF_TIME, later
-from cluster_reconciler.decider.state import Availability, Backlog, ManagedNode, Visit, life_of
+from cluster_reconciler.decider.state import (
+    Availability,
+    Backlog,
+    ManagedNode,
+    NoMove,
+    Visit,
+    life_of,
+)
 from cluster_reconciler.messages import LogicalNodeId, ProviderKind, Room
 
 VISIT_TIME = timedelta(minutes=2)
@@ -46,6 +53,7 @@ class Moves:
         self._survey = survey
         self.watched: dict[ProviderKind, LogicalNodeId] = {}
         """The entries for which a task would leave a queue if they had room."""
+        self.no_moves: dict[ProviderKind, NoMove] = {}
         self._possible: list[Move] = []
         """At most one move from each entry, the last entry first."""
         free = [e for e in survey.that_are(Availability.OPEN) if not survey.has_taker(e)]
@@ -80,21 +88,39 @@ class Moves:
     def _move_from_queue(
         self, task: ManagedNode, source: Entry, targets: list[Entry]
     ) -> Move | None:
-        survey = self._survey
-        targets = [entry for entry in targets if not survey.record(entry).has_only_failed]
-        unvisited = [entry for entry in targets if not survey.was_visited(entry)]
-        for entry in unvisited:
-            self.watched.setdefault(entry.provider, task.record.logical_node_id)
-        for entry in unvisited:
-            room = survey.old.seen.get(entry.provider)
-            if room is Room.FREE or (room is Room.UNKNOWN and entry.rest is None):
-                return Move(task, source, entry, refused_at(task))
-        if self._is_visitor(task, source):
-            # If both schedulers are busy, the task waits at the one that the user prefers.
-            for entry in survey.entries[: survey.entries.index(source)]:
-                if entry in targets and entry.rest and entry.rest.has_queue:
-                    return Move(task, source, entry, refused_at(task, VISIT_TIME))
+        worthwhile = [entry for entry in targets if self._is_worth_a_place(entry, task)]
+        if worthwhile:
+            return Move(task, source, worthwhile[0], refused_at(task))
+        if not self._is_visitor(task, source):
+            return None
+        # If both schedulers are busy, the task waits at the one that the user prefers.
+        entries = self._survey.entries
+        for entry in entries[: entries.index(source)]:
+            has_left_its_queue = entry.rest is not None and entry.rest.has_queue
+            has_only_failed = self._survey.record(entry).has_only_failed
+            if entry in targets and has_left_its_queue and not has_only_failed:
+                return Move(task, source, entry, refused_at(task, VISIT_TIME))
         return None
+
+    def _is_worth_a_place(self, entry: Entry, task: ManagedNode) -> bool:
+        """Return whether the task leaves its queue for the entry, and note why not."""
+        survey = self._survey
+        provider = entry.provider
+        if survey.record(entry).has_only_failed:
+            self.no_moves[provider] = NoMove.ONLY_FAILED
+            return False
+        if survey.was_visited(entry):
+            self.no_moves[provider] = NoMove.VAIN_VISIT
+            return False
+        self.watched.setdefault(provider, task.record.logical_node_id)
+        room = survey.old.seen.get(provider)
+        if room is Room.FULL:
+            self.no_moves[provider] = NoMove.NO_ROOM
+            return False
+        if room is Room.UNKNOWN and entry.rest is not None:
+            self.no_moves[provider] = NoMove.VAIN_VISIT
+            return False
+        return room is not None
 
     def dismissed_tasks(self) -> list[ManagedNode]:
         """Return the tasks that wait at a provider from which they must not get a machine."""

@@ -83,7 +83,7 @@ class _JobIndex:
 
     def note(self, task: ManagedNode, desired: ExpandedShape) -> None:
         life = life_of(task)
-        if life.end is None and not life.provider_setbacks:
+        if life.end is None and not (life.provider_setbacks or life.goes_to):
             return
         name = task.record.logical_node_id
         counts = is_current(task, desired)  # Otherwise the user has changed or restarted it.
@@ -237,7 +237,9 @@ class ListPolicy:
             survey = survey_of(after_move(survey.backlog(), move, situation.now))
             moves = Moves(survey)
         seen = {provider: room for provider, room in old.seen.items() if provider in moves.watched}
-        backlog = replace(survey.backlog(), watched=moves.watched, seen=seen)
+        backlog = replace(
+            survey.backlog(), watched=moves.watched, seen=seen, no_moves=moves.no_moves
+        )
         return _JobStep(backlog, leaving, [*survey.moments(), *moves.moments()])
 
 

@@ -237,7 +237,7 @@ def main():
     logger.disable("cluster_reconciler")
     has_missed = False
     for name in [options.part] if options.part else [*PARTS, "failover"]:
-        if name == "failover":  # It has no aim, since the tests hold its figures.
+        if name == "failover":  # It prints counts, and has no aim.
             failover()
             continue
         measure, aim = PARTS[name]

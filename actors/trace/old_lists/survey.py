@@ -226,12 +226,12 @@ class _Survey:
         targets = self._that_are(Availability.OPEN)
         if not targets or not targets[0].places():
             return
-        vain_visits = min(target.times_left for target in targets)
+        vain_visits = min(target.times_abandoned for target in targets)
         for entry in reversed(self._entries):
             if movable := [task for task in entry.asking if can_leave(task)]:
                 # Leaving costs the place in a scheduler's queue.  So the youngest task goes, and
                 # it stays twice as long each time that it has found nothing elsewhere.
-                stay = doubled(ANSWER_TIME, min(entry.times_left, vain_visits))
+                stay = doubled(ANSWER_TIME, min(entry.times_abandoned, vain_visits))
                 yield movable[-1], refused_at(movable[-1], stay)
 
     def rests_after_move(self, task: ManagedNode) -> dict[ProviderKind, Rest]:
@@ -242,9 +242,9 @@ class _Survey:
         # A stay in a queue outlasts a rest.  Two schedulers would pass the task back and forth for
         # ever, so they rest on while another entry has been tried less often.
         targets = self._that_are(Availability.OPEN)
-        fewest = min(target.times_left for target in targets)
+        fewest = min(target.times_abandoned for target in targets)
         for target in targets:
-            if target.rest and target.rest.has_queue and target.times_left > fewest:
+            if target.rest and target.rest.has_queue and target.times_abandoned > fewest:
                 rests[target.provider] = replace(target.rest, until=later(self._now, REST))
         return rests
 

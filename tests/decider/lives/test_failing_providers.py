@@ -51,7 +51,7 @@ def test_a_single_refunded_try_waits_for_the_provider_that_works():
     assert {*world.states.values()} == {"succeeded"}
 
 
-def test_one_failed_task_does_not_close_the_only_provider_that_still_has_room():
+def test_a_task_gets_a_last_try_at_home_if_the_provider_that_works_stays_full():
     world = Several(sweep(2, "desk", "lab", retries=1), desk=1, lab=1)
     world.run(1)
     world.at["lab"].slots = 0

@@ -28,6 +28,7 @@ def waiting_for_the_lab(*others, count=1, **world):
     [
         (scenes.rows_too_large, False, 9),
         (scenes.rows_too_large, True, 12),
+        (scenes.large_rows_beside_a_cloud, False, (32, 20)),
         (scenes.broken_entry_and_late_cloud, False, 0),
         (scenes.broken_entry_and_late_cloud, True, 12),
         (scenes.broken_entry_and_busy_queue, False, 8),
@@ -56,6 +57,14 @@ def test_a_broken_entry_gets_ever_fewer_tasks():
     assert world.finish() == 12
 
     assert len(world.rows_started_on("desk")) <= 8
+
+
+def test_a_typo_keeps_no_task_for_a_cloud_on_which_it_has_failed_too():
+    world = Several(sweep(12, "desk", entry("spot", 2, wait=300), retries=1), desk=1)
+
+    world.work(broken={"desk", "spot"}, rounds=80)
+
+    assert ({*world.states.values()}, len(world.at["spot"].ledger)) == ({"failed"}, 3)
 
 
 def test_a_single_job_gets_all_its_tries_once_at_each_entry():
@@ -165,6 +174,29 @@ def test_the_user_can_call_back_a_task_that_waits_for_a_full_entry(way_out):
     assert world.on("desk") == ["g-0"]
 
 
+def test_resuming_one_provider_opens_no_other_to_a_task_that_fails_over():
+    world = waiting_for_the_lab(entry("spot", 1))
+    world.at["desk"].slots = 0
+
+    world.order("resume", "desk")
+    world.run(100)
+
+    assert (world.node("g-0").life.goes_to, world.at["spot"].ledger) == (("lab", "desk"), {})
+
+
+def test_a_longer_wait_keeps_a_task_waiting_for_its_entry():
+    def tasks(wait):
+        return sweep(1, "desk", entry("spot", 1, wait, failover=True), retries=1)
+
+    world = Several(tasks(600), desk=1)
+    world.work(broken={"desk"}, rounds=3)
+
+    world.change(tasks(4000))
+    world.run(4000)
+
+    assert world.on("spot") == ["g-0"]
+
+
 def test_after_half_an_hour_without_a_machine_a_task_gets_one_last_try_anywhere():
     world = waiting_for_the_lab()
     world.run(600)
@@ -180,9 +212,9 @@ def test_a_place_in_a_queue_keeps_a_task_waiting_beyond_that():
     world = Several(sweep(1, "desk", entry("batch", 1, failover=True), retries=1), desk=1)
     world.work(broken={"desk"}, rounds=3)
 
-    world.run(10)
+    world.run(1900)
 
-    assert (len(world.at["batch"].world.live), world.backlog.stalls_at) == (1, None)
+    assert (len(world.at["batch"].world.live), len(world.at["desk"].lives.started)) == (1, 2)
 
 
 def test_a_task_whose_entry_has_spent_the_budget_gets_a_last_try_on_a_free_one():

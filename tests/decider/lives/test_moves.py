@@ -89,6 +89,22 @@ def test_a_takeover_leaves_no_queue_before_it_has_looked():
     assert world.on("lab") == ["g-0"]
 
 
+@pytest.mark.parametrize(
+    ("entries", "shows"),
+    [("batch spot", Room.FREE), ("spot batch", Room.UNKNOWN), ("batch grid", Room.FULL)],
+)
+def test_a_takeover_remembers_where_a_task_has_got_no_machine(entries, shows):
+    world = Several(sweep(1, *(entry(name, 1) for name in entries.split())))
+    sell_out(world.at["spot"], shows)
+    world.run(300)
+    orders = orders_at(world, "batch")
+
+    world.take_over(down=10)
+    world.run(300)
+
+    assert orders_at(world, "batch") == orders
+
+
 def test_an_entry_is_not_watched_while_it_is_closed():
     world = Several(sweep(1, entry("batch", 1), entry("lab", wait=100)))
     world.run(99)

@@ -128,11 +128,13 @@ def test_a_job_keeps_its_place_beside_a_sold_out_cloud_until_its_own_gpu_is_free
         Path("cluster.toml").write_text(FALLBACK.format(table=cloud.table()))
         user("up -d -y")
         place = until(lambda: busy_slurm.jobs("PENDING"), lambda: user("status"))
+        searches = len(cloud.requests)
 
         await_first_chance_to_leave(busy_slurm, place.keys())
         home.set(0, processes=[])
         user("wait")
 
+        assert any(name == "search" for name, _ in cloud.requests[searches:])
         assert not cloud.rentals
     assert Path("outputs/t-0/result").read_text() == "at home\n"
     assert not busy_slurm.jobs("PENDING")
