@@ -52,15 +52,19 @@ class FailoverStatus(Struct, frozen=True, gc=False):
     """The entries whose first success would give the failed task new tries."""
     needs_key_on: tuple[ProviderKind, ...] = ()
     """The entries that would take the failed task if they had `failover`, the best one first."""
+    capped_on: tuple[ProviderKind, ...] = ()
+    """The entries with `failover` that did not take it, since others have only failed there."""
 
     def at_rest(self) -> "FailoverStatus":
         """Return a copy without what only a running reconciler can bring about."""
-        return FailoverStatus(self.failed_on, needs_key_on=self.needs_key_on)
+        return FailoverStatus(
+            self.failed_on, needs_key_on=self.needs_key_on, capped_on=self.capped_on
+        )
 
     @property
     def is_news(self) -> bool:
         """Return whether this says more about a failed task than the name of its provider does."""
-        return bool(self.failed_on[1:] or self.revives_on or self.needs_key_on)
+        return bool(self.failed_on[1:] or self.revives_on or self.needs_key_on or self.capped_on)
 
     @property
     def advice(self) -> str:

@@ -250,6 +250,8 @@ def _no_move_text(entry: EntryStatus, reason: NoMove) -> str:
     match reason:
         case NoMove.ONLY_FAILED:
             return f"{text}, since tasks have only failed here; {_resume(entry)} forgets that"
+        case NoMove.MAY_BE_TYPO:
+            return f"{text} while the command has only failed; `failover = true` lets it rent"
         case NoMove.VAIN_VISIT:
             return f"{text}, since one got no machine here; {_resume(entry)} allows another try"
         case NoMove.NO_ROOM:

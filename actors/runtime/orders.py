@@ -196,7 +196,11 @@ class Orders(ABC):
     def rerun_failed(self, nodes: str | Iterable[str] | None = None) -> None:
         """Run the failed jobs again with the latest code.  `nodes` limits which jobs are chosen."""
         present = self._nodes()
-        failed = {served_by(n.group): None for n in present if n.result == "failed"}
+        failed = {
+            served_by(n.group): None
+            for n in present
+            if n.result == "failed" or (n.failover and n.failover.awaits)
+        }
         if nodes is not None or failed:
             self._order_with_code(OrderNodes("rerun", _names(failed if nodes is None else nodes)))
 

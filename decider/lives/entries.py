@@ -119,6 +119,7 @@ class Entry:
         self.provider = listed.provider
         self.parallel = listed.parallel
         self.wait = listed.wait
+        self.failover = listed.failover
         self.attempts = attempts
         """All of the job's tasks on this provider, in no particular order."""
         self.waiting = sorted(filter(lacks_machine, attempts), key=_BY_AGE)

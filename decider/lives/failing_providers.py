@@ -176,7 +176,7 @@ class ProviderHistory:
 
     def works(self, provider: str) -> bool:
         """Return whether the provider has had a success, and tasks do not keep failing on it."""
-        return self.record(ProviderKind(provider), is_costly=False).works
+        return self.record(ProviderKind(provider)).works
 
     def has_success(self, provider: str) -> bool:
         """Return whether a task has succeeded on the provider."""
@@ -188,14 +188,17 @@ class ProviderHistory:
             return frozenset()
         return frozenset(name for _, name in self._evidence[provider].strikes)
 
-    def record(self, provider: ProviderKind, *, is_costly: bool) -> TrackRecord:
-        """Sum the provider up.  `is_costly` says that a failure costs a rental or an only try."""
+    def record(
+        self, provider: ProviderKind, *, is_paid: bool = False, has_one_try: bool = False
+    ) -> TrackRecord:
+        """Sum the provider up.  It pauses longer if a failure costs a rental or an only try."""
         evidence = self._evidence[provider]
         return TrackRecord(
             has_success=evidence.succeeded_at is not None,
             has_failure=evidence.failed_tasks > 0,
             is_unusable=provider in self.unusable,
-            set_aside_until=self._end_of_pause(provider, is_costly=is_costly),
+            is_paid=is_paid,
+            set_aside_until=self._end_of_pause(provider, is_costly=is_paid or has_one_try),
         )
 
     def _end_of_pause(self, provider: ProviderKind, *, is_costly: bool) -> datetime | None:

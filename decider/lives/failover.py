@@ -74,6 +74,17 @@ def tried_providers(task: ManagedNode) -> set[ProviderKind]:
     return tried.union(life.waited_in_vain)
 
 
+def _at_stake(task: ManagedNode) -> set[ProviderKind]:
+    """Return the providers against whose limit the task counts, until the user resumes them."""
+    life = life_of(task)
+    here = task.record.desired.provider
+    has_setback = any(setback.host == here for setback in life.provider_setbacks)
+    would_have_one = bool(life.lacks) or (has_own_failure(life) and not has_final_exit(task))
+    if would_have_one and not has_setback:
+        return tried_providers(task) - {here}
+    return tried_providers(task)
+
+
 def _is_blameless(task: ManagedNode, works: Callable[[str], bool]) -> bool:
     """Return whether the task's command has failed only on providers that do not seem to work."""
     life = life_of(task)
@@ -81,7 +92,7 @@ def _is_blameless(task: ManagedNode, works: Callable[[str], bool]) -> bool:
     return has_own_failure(life) and not any(map(works, failed_on))
 
 
-def _waits(task: ManagedNode) -> bool:
+def awaits_failover(task: ManagedNode) -> bool:
     """Return whether the task fails over, and needs a machine."""
     if not is_failing_over(task) or life_of(task).has_succeeded:
         return False
@@ -139,7 +150,7 @@ def failover_status(
         places.append(task.record.desired.provider)
     failed_on = tuple(name for name in dict.fromkeys(places) if name in entries)
     if not (has_failed and may_fail_over(task)):
-        return FailoverStatus(failed_on, awaits=life.goes_to if _waits(task) else ())
+        return FailoverStatus(failed_on, awaits=life.goes_to if awaits_failover(task) else ())
     records = defaultdict(TrackRecord, state.backlogs.get(group, Backlog()).records)
     ruled_out = tried_providers(task).union(desired.out_of_budget)
     untried = [
@@ -155,8 +166,12 @@ def failover_status(
     helpful = [name for name in keyless if not records[name].has_only_failed]
     helpful.sort(key=lambda name: not records[name].has_success)
     has_other_tasks = desired.lives[group].count > 1
+    keyed = [entry.provider for entry in untried if entry.failover]
     return FailoverStatus(
-        failed_on, revives_on=revives_on if has_other_tasks else (), needs_key_on=tuple(helpful)
+        failed_on,
+        revives_on=revives_on if has_other_tasks else (),
+        needs_key_on=tuple(helpful),
+        capped_on=tuple(name for name in keyed if records[name].has_only_failed),
     )
 
 
@@ -190,12 +205,12 @@ class Failovers:
         name = task.record.logical_node_id
         targets = life_of(task).goes_to if is_failing_over(task) else ()
         self.forget(name)
-        for provider in tried_providers(task).union(targets):
+        for provider in _at_stake(task).union(targets):
             self._stakes[provider].add(name)
-        if may_fail_over(task) or _waits(task):
+        if may_fail_over(task) or awaits_failover(task):
             self._open.add(name)
             self._changed.add(name)
-        if _waits(task) and not has_slot(task):
+        if awaits_failover(task) and not has_slot(task):
             self._queued.setdefault(targets, {})[name] = None
 
     def forget(self, name: LogicalNodeId) -> None:

@@ -97,8 +97,8 @@ class Moves:
         entries = self._survey.entries
         for entry in entries[: entries.index(source)]:
             has_left_its_queue = entry.rest is not None and entry.rest.has_queue
-            has_only_failed = self._survey.record(entry).has_only_failed
-            if entry in targets and has_left_its_queue and not has_only_failed:
+            seems_broken = self._survey.record(entry).seems_broken
+            if entry in targets and has_left_its_queue and not seems_broken:
                 return Move(task, source, entry, refused_at(task, VISIT_TIME))
         return None
 
@@ -106,8 +106,11 @@ class Moves:
         """Return whether the task leaves its queue for the entry, and note why not."""
         survey = self._survey
         provider = entry.provider
-        if survey.record(entry).has_only_failed:
+        if survey.record(entry).seems_broken:
             self.no_moves[provider] = NoMove.ONLY_FAILED
+            return False
+        if survey.record(entry).is_paid and not entry.failover and self._may_be_typo():
+            self.no_moves[provider] = NoMove.MAY_BE_TYPO
             return False
         if survey.was_visited(entry):
             self.no_moves[provider] = NoMove.VAIN_VISIT
@@ -121,6 +124,15 @@ class Moves:
             self.no_moves[provider] = NoMove.VAIN_VISIT
             return False
         return room is not None
+
+    def _may_be_typo(self) -> bool:
+        """Return whether the command keeps failing somewhere, and has succeeded nowhere.
+
+        Such tasks stay in their queue, and must not rent for having waited there.
+        """
+        records = self._survey.old.records.values()
+        keeps_failing = any(record.seems_broken for record in records)
+        return keeps_failing and not any(record.has_success for record in records)
 
     def dismissed_tasks(self) -> list[ManagedNode]:
         """Return the tasks that wait at a provider from which they must not get a machine."""

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.decider.changes import is_unavailable
 from cluster_reconciler.decider.life import JobResult, Life
+from cluster_reconciler.decider.lives.failover import awaits_failover
 from cluster_reconciler.decider.lives.groups import Condition, Groups
 from cluster_reconciler.decider.lives.pins import has_begun, with_old_settings
 from cluster_reconciler.decider.lives.pools import after_use
@@ -319,7 +320,7 @@ def _with_evictions(
 def _is_meant(order: OrderNodes, node: ManagedNode, shape: ClusterShape) -> bool:
     life = node.life or Life()
     if order.verb == "rerun":
-        return life.outcome is JobResult.FAILED
+        return life.outcome is JobResult.FAILED or awaits_failover(node)
     if order.verb == "update":
         is_old = life.code not in {"", shape.code.get(node.record.group_id)}
         return not life.is_done and (is_old or node.record.logical_node_id in order.unfit)

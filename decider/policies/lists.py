@@ -217,7 +217,9 @@ class ListPolicy:
         history = self._jobs[name].history
         has_one_try = (desired.lives[name].boot.lifecycle or Lifecycle()).tries == 1
         return {
-            provider: history.record(provider, is_costly=has_one_try or provider in self._paid)
+            provider: history.record(
+                provider, is_paid=provider in self._paid, has_one_try=has_one_try
+            )
             for provider in map(ProviderKind, desired.provider_lists[name])
         }
 

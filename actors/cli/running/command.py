@@ -373,7 +373,8 @@ def restart(options: Options, output: Output) -> int:
     current = run.status(details=False)
     may_report = not options.quiet and current.run.state != "ended"  # An ended run refuses.
     among = (n for n in current.nodes if not names or {n.node, n.group} & {*names})
-    if not any(node.result == "failed" for node in among) and may_report:
+    failed = (n for n in among if n.result == "failed" or (n.failover and n.failover.awaits))
+    if not any(failed) and may_report:
         output.inform("no job has failed among these" if names else "no job has failed")
     return _change(run, partial(run.rerun_failed, *names), options, output)
 

@@ -132,6 +132,8 @@ def _outcome(host: HostView, files: RunFiles | None) -> str:
         return f"{host.name} gets no new nodes, and still has {some(host.nodes)}"
     if host.state != "drained":
         silent = f", but does not answer: {host.cause}" if host.cause else ""
+        if host.name == host.provider:  # An entry of a list, whose failed tasks stay failed.
+            return f"{host.name} is in use{silent}; `restart --failed` repeats the failed jobs"
         return f"{host.name} is in use{silent}"
     if host.cause:
         empty = "gets no new nodes, and does not answer"

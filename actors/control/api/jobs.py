@@ -186,6 +186,9 @@ def failover_text(failover: FailoverStatus | None) -> str:
         parts.append("`cancel` gives it up")
     if failover.revives_on:
         parts.append(f"runs again if a task succeeds on {' or '.join(failover.revives_on)}")
+    elif failover.capped_on:
+        parts.append(f"was not tried on {', '.join(failover.capped_on)}, where others only failed")
+        parts.append("repair that entry, or leave out the rows that have failed there")
     if failover.advice:
         parts.append(failover.advice)
     return "; ".join(parts)

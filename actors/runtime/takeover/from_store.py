@@ -306,7 +306,7 @@ def _without_unsent_orders(stored: Stored, contact: FirstContact) -> Stored:
         if not contact.is_unused(stored.specs[entry.spec].provider):
             sent.append(entry)
         elif entry.life is not None:
-            resting.append(entry)
+            resting.append(replace(entry, bill=None))  # Nothing was rented, so nothing is owed.
     return replace(stored, attempts=tuple(sent), resting=tuple(resting))
 
 

@@ -49,7 +49,7 @@ def refuse_rerun_in_vain(desired: DesiredShape, folder: RunFolder, names: Sequen
     """
     nodes = desired.cluster.status(details=False).nodes
     among = (n for n in nodes if not names or n.node in names or n.group in names)
-    failed = [n for n in among if n.result == "failed"]
+    failed = [n for n in among if n.result == "failed" or (n.failover and n.failover.awaits)]
     if failed and all(n.stopped for n in failed):
         stopped = listed([n.node for n in failed])
         raise RequestRefused(f"the failed jobs are stopped: {stopped}; `start` them first")

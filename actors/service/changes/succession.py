@@ -38,9 +38,13 @@ def refuse_to_disturb_nodes(desired: DesiredShape, loading: Loading, folder: Run
     if report.faults:
         raise RequestRefused("\n".join(map(str, report.faults)))
     disturbed = [n.node for n in report.nodes if n.restarted or n.change in {"replaced", "removed"}]
-    if not disturbed:
+    if disturbed:
+        effect = f"restart or remove {listed(disturbed)}"
+    elif _would_renew_code(desired, loading):
+        effect = "also give the tasks your edited code"
+    else:
         return
-    cause = printable(f"the edits of {loading.file} would restart or remove {listed(disturbed)}")
+    cause = printable(f"the edits of {loading.file} would {effect}")
     apply = hint(folder, "apply", anywhere=True)
     if report.refused_providers:
         raise RequestRefused(
@@ -48,3 +52,13 @@ def refuse_to_disturb_nodes(desired: DesiredShape, loading: Loading, folder: Run
             f"and then make the other edits with {apply}"
         )
     raise RequestRefused(f"{cause}; undo them, or run {apply} first")
+
+
+def _would_renew_code(desired: DesiredShape, loading: Loading) -> bool:
+    """Return whether a takeover would change code.  It does so with any edit of the groups."""
+    assert loading.loaded is not None, "a file with faults was refused"
+    cluster = desired.cluster
+    if desired.shape_for(loading.loaded, keeps_scales=True).groups == cluster.shape.groups:
+        return False
+    nodes = cluster.status().nodes
+    return bool(cluster.edited_code()) or any(n.has_old_code and not n.result for n in nodes)

@@ -85,13 +85,14 @@ function whyOf(node, now) {
 /** Where a task of a list has failed, and what may follow, in the words of `status`. */
 function failoverOf({ failover }) {
   if (!failover) return "";
-  const { failed_on: failedOn, awaits, revives_on: revivesOn, needs_key_on: needsKeyOn } = failover;
+  const { failed_on: failedOn, awaits, revives_on: revivesOn, needs_key_on: needsKeyOn, capped_on: cappedOn } = failover;
   return [
     failedOn.length && `has failed on ${failedOn.join(", ")}`,
     awaits.length && `goes only to ${awaits.join(" or ")}`,
     awaits.length && failedOn.length && `\`hosts resume ${failedOn[0]}\` lets it go back`,
     awaits.length && "`cancel` gives it up",
     revivesOn.length && `runs again if a task succeeds on ${revivesOn.join(" or ")}`,
+    !revivesOn.length && cappedOn.length && `was not tried on ${cappedOn.join(", ")}, where others only failed`,
     needsKeyOn.length && `\`failover = true\` in the entry ${needsKeyOn[0]} would let it run there`,
   ].filter(Boolean).join("; ");
 }

@@ -97,12 +97,15 @@ def test_a_typo_shows_while_the_job_waits_in_a_queue():
     assert task_of(world).failover.awaits == ("batch",)
 
 
-def test_a_queue_is_not_left_for_an_entry_that_has_only_failed():
-    world = begun(2, "desk", entry("batch", 2))
-    use_up_tries(world, "g-0")
+def test_the_entries_say_why_a_queue_is_not_left_after_only_failures():
+    entries = entry("desk", 3), entry("batch", 1), entry("spot", 1, wait=100)
+    world = Several(sweep(4, *entries, retries=0), desk=3)
+    world.run(1)
+    world.exit(*world.on("desk"), code=1)
 
     world.run(120)
 
+    assert line_of(world, 2).endswith("only failed; `failover = true` lets it rent")
     assert line_of(world, 0).endswith("only failed here; `hosts resume desk` forgets that")
 
 

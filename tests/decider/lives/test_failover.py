@@ -161,7 +161,7 @@ def test_a_waiting_task_may_use_an_entry_that_gets_the_key_later():
     assert world.on("spot") == ["g-0"]
 
 
-@pytest.mark.parametrize("way_out", ["resume", "restart", "edit"])
+@pytest.mark.parametrize("way_out", ["resume", "restart", "rerun", "edit"])
 def test_the_user_can_call_back_a_task_that_waits_for_a_full_entry(way_out):
     world = waiting_for_the_lab()
 
@@ -227,6 +227,18 @@ def test_a_task_whose_entry_has_spent_the_budget_gets_a_last_try_on_a_free_one()
     world.exit("g-0", code=1)
 
     assert world.states == {"g-0": "failed"}
+
+
+def test_an_entry_that_has_failed_its_three_tasks_takes_the_next_once_it_is_resumed():
+    tasks = sweep(4, entry("memory", 4), entry("lab", 4, failover=True), retries=1)
+    world = Several(tasks, lab=4)
+    world.work(broken={"memory", "lab"})
+    assert world.status("g-3").failover.capped_on == ("lab",)
+
+    world.order("resume", "lab")
+    world.run(10)
+
+    assert world.on("lab") == ["g-3"]
 
 
 def test_a_cancelled_task_leaves_its_place_among_the_first_three_to_another():

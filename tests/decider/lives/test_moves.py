@@ -63,17 +63,28 @@ def test_a_task_goes_back_to_the_machine_that_has_refused_it_once_that_is_free()
     assert world.on("desk") == ["g-0"]
 
 
-def test_no_queue_is_left_for_an_entry_that_has_only_failed():
-    world = Several(sweep(3, entry("desk", 1), entry("batch", 1), "lab", retries=0), desk=1, lab=1)
+def test_one_bad_row_keeps_no_queued_task_from_a_free_machine():
+    world = Several(sweep(2, entry("desk", 1), entry("batch", 1), retries=0), desk=1)
     world.run(1)
 
     world.exit("g-0", code=1)
-    world.run(200)
-    assert (world.on("desk"), orders_at(world, "batch")) == ([], 1)
-    world.exit("g-2")
-    world.run(20)
+    world.run(60)
 
-    assert (world.on("desk"), world.on("lab")) == ([], ["g-1"])
+    assert world.on("desk") == ["g-1"]
+
+
+@pytest.mark.parametrize(("key", "rented"), [(False, []), (True, ["g-3"])])
+def test_after_only_failures_a_queue_is_left_for_no_broken_entry_and_rents_only_with_the_key(
+    key, rented
+):
+    entries = entry("desk", 3), entry("batch", 1), entry("spot", 1, wait=100, failover=key)
+    world = Several(sweep(4, *entries, retries=0), desk=3)
+    world.run(1)
+
+    world.exit(*world.on("desk"), code=1)
+    world.run(200)
+
+    assert (world.on("desk"), world.on("spot"), orders_at(world, "batch")) == ([], rented, 1)
 
 
 def test_a_takeover_leaves_no_queue_before_it_has_looked():

@@ -35,7 +35,11 @@ def test_a_sweep_on_a_controller_gets_a_provider_with_a_new_table_and_its_secret
     laptop.env["LAB_TOKEN"] = "a-very-private-word"
     laptop.write("cluster.toml", SWEEP.replace("1 }]", '1 }, "lab"]') + LAB)
     laptop.write("edited.py", "")
+    assert "add only the provider's table" in laptop("restart", "--reconciler", code=2).said
+    laptop.write("cluster.toml", SWEEP + LAB)
     laptop("restart", "--reconciler")
+    laptop.write("cluster.toml", SWEEP.replace("1 }]", '1 }, "lab"]') + LAB)
+    laptop("apply", "--no-restart", "--yes")
 
     until(lambda: status()["run"]["succeeded"] == 1)
     new = status()

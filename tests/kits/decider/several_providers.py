@@ -53,6 +53,7 @@ class Several(World):
         first = replace(shape(*groups), budget=budget, limits=limits or {}, code={"g": "first"})
         SteppingWorld.__init__(self, first, retry=NO_JITTER, providers=providers)
         self.at = {provider.kind: provider for provider in self.providers}
+        self.cluster._driver.policies.budget.paid.update(("spot", "demand"))
         for kind, count in slots.items():
             self.at[kind].slots = count
 

@@ -263,9 +263,9 @@ TAKES_FAILED = DEAR.replace(" }", ", failover = true }")
 @pytest.mark.parametrize(
     ("group", "words"),
     [
-        ("count = 9", "at most 3 of those, with 4 tries each: 3 rentals"),
+        ("count = 9", "3 of those, with 4 tries each: 3 rentals, or 12 if the machines are lost"),
         ('count = 9\nrestart_on = "new-machine"', "4 tries each: 12 rentals"),
-        ("count = 1\nretries = 1", "at most 1 of those, with 2 tries each: 1 rental"),
+        ("count = 1\nretries = 1", "2 tries each: 1 rental, or 2 if the machines are lost"),
     ],
 )
 def test_the_quote_says_what_a_command_that_fails_everywhere_rents(group, words):
