@@ -1,6 +1,7 @@
 """Judges each task by what the providers see.  No law reads the decider's backlog.
 
-`order.py` judges the choice of a provider, `money.py` the spend, and `liveness.py` the end.
+`order.py` judges the choice of a provider, `queues.py` the moves out of a scheduler's queue,
+`failover.py` the further tries, `money.py` the spend, and `liveness.py` the end.
 """
 
 from collections import Counter, defaultdict
@@ -9,9 +10,11 @@ from cluster_reconciler import messages as msg
 from cluster_reconciler.actors.service.costs.needs import known_in_state, known_in_store
 from cluster_reconciler.executors.providers.memory_world import CallKind
 from tests.proofs.simulation.lists.facts import Stay, Task, tasks_of
+from tests.proofs.simulation.lists.failover import Failover
 from tests.proofs.simulation.lists.money import Money
 from tests.proofs.simulation.lists.order import Order
-from tests.proofs.simulation.lists.schedule import CHECKPOINT, Flaw
+from tests.proofs.simulation.lists.queues import Queues
+from tests.proofs.simulation.lists.schedule import CHECKPOINT, Flaw, Role
 
 SEEN = (
     "task: succeeds",
@@ -21,6 +24,11 @@ SEEN = (
     "task: is stopped by the budget",
     "task: goes on at a free provider after the budget",
     "task: gets the outputs of an earlier step",
+    "task: fails over",
+    "task: gets a last try anywhere",
+    "task: leaves a queue for room that was seen",
+    "task: leaves a queue for an entry that cannot show room",
+    "task: goes back to the earlier queue",
     "entry: opens after its wait",
     "entry: is passed over, full",
     "entry: is passed over, at its limit",
@@ -29,6 +37,11 @@ SEEN = (
     "run: is taken over",
     "run: spends its budget",
     "law: a line replayed",
+    "law: a proven entry with the key saves a task",
+    "law: a broken provider alone fails no task",
+    "law: an unproven entry takes only three",
+    "law: no extra try without the key",
+    "law: a task stays queued beside a full entry",
     *(f"provider: {flaw}" for flaw in Flaw),
 )
 """What many seeds must have met."""
@@ -42,6 +55,8 @@ class ListLaws:
         self.tasks = defaultdict(Task)
         self.order = Order(world, self)
         self.money = Money(world, self)
+        self.queues = Queues(world, self)
+        self.failover = Failover(world, self)
         self._world = world
         self._shapes = [(0, shape)]
         """Each shape, with the first attempt that may have begun under it."""
@@ -53,6 +68,17 @@ class ListLaws:
     @property
     def groups(self):
         return {group.group_id: group for group in self._shapes[-1][1].groups}
+
+    def versions_of(self, group, since=0):
+        """Return the group as each shape has had it, from the start of the attempt `since` on."""
+        earlier = sum(first <= since for first, _ in self._shapes)
+        groups = (one for _, shape in self._shapes[earlier - 1 :] for one in shape.groups)
+        return [one for one in groups if one.group_id == group.group_id]
+
+    def affordable(self, group):
+        providers = [self._world.named[name] for name in group.provider_names]
+        is_spent = self.money.is_spent
+        return [one for one in providers if not (is_spent and one.site.role is Role.PAID)]
 
     def require(self, holds, breach):
         if not holds:
@@ -70,10 +96,12 @@ class ListLaws:
         is_accepted = driver.desired.shape.generation == shape.generation
         self.require(is_accepted or driver.draining, "an edit of the list is refused")
         self._note_shape(known_in_state(driver.state))
+        self.queues.edited()
 
     def killed(self, seconds, *, is_edited):
         self._arriving.clear()
         self.order.killed()
+        self.queues.killed()
         self.money.out_of_reach(self.money.providers, seconds)
         if is_edited:  # A start with an edited file takes the latest code.
             for task in self.tasks.values():
@@ -101,10 +129,11 @@ class ListLaws:
         self._arriving.clear()
         for name, node in self._world.driver.state.nodes.items():
             task = self.tasks[name]
-            is_fair = node.life.tries <= task.failures + task.mishaps
+            is_fair = node.life.tries <= task.failures + task.mishaps or task.omissions
             self.require(is_fair, f"{name} has lost a try without a failure")
         self.money.at_rest()
         self.order.at_rest()
+        self.queues.at_rest()
 
     # -- machines ---------------------------------------------------------------------------------
 
@@ -121,6 +150,7 @@ class ListLaws:
         if task.stays:
             self._replaced(task, task.stays[-1], stay)
         task.stays.append(stay)
+        self.queues.asked(stay)
         if group.providers and identity.attempt >= self._shapes[-1][0]:
             self.order.asked(stay)
         return stay
@@ -139,7 +169,11 @@ class ListLaws:
         if call.kind in (CallKind.STOP_COMMAND, CallKind.FETCH_OUTPUTS):
             self.stays[call.identity].was_cut_off = True
         if call.kind is CallKind.START_BOOTSTRAP:
-            self.tasks[call.identity.node].mishaps += 1
+            self._note_mishap(self.stays[call.identity])
+
+    def _note_mishap(self, stay):
+        stay.has_mishap = True
+        self.tasks[stay.identity.node].mishaps += 1
 
     def leased(self, identity):
         stay = self.stays[identity]
@@ -166,7 +200,12 @@ class ListLaws:
 
     def preempted(self, stay):
         stay.command = None
-        self.tasks[stay.identity.node].mishaps += 1
+        self._note_mishap(stay)
+
+    def cancels(self, identity):
+        stay = self.stays[identity]
+        self.queues.cancels(stay)
+        stay.is_cancelled = True
 
     def destroyed(self, identity):
         stay = self.stays[identity]
@@ -176,6 +215,7 @@ class ListLaws:
         task = self.tasks[identity.node]
         if stay.was_cut_off and self._may_end(stay) and not task.outputs:
             task.has_succeeded = False  # The budget has given up what it could not reach.
+            stay.has_succeeded = False
         if stay.is_paid and not stay.has_begun and not self._may_end(stay):
             has_failures = any(one.has_failed for one in self.stays_of(stay.group))
             is_edited = stay.group != self.groups[stay.group.group_id]
@@ -197,6 +237,7 @@ class ListLaws:
         counted = self._world.driver.state.nodes[life.identity.node].life
         is_counted = counted.tries + counted.returned >= task.failures
         self.require(is_counted, f"{stay} has got a failed try back")
+        self.failover.began(task, stay)
         if not stay.has_begun:
             self._check_checkpoint(task, stay, given)
             self._check_inputs(stay, given)
@@ -206,7 +247,7 @@ class ListLaws:
 
     def _check_checkpoint(self, task, stay, given):
         stay.checkpoint = self._folders.get(given.resumes, 0)
-        if not task.failures:  # After a failure, a job may be given an older copy on purpose.
+        if not (task.failures or task.omissions):  # Then it may get an older copy on purpose.
             self.require(stay.checkpoint >= task.checkpoint, f"{stay} has lost its checkpoint")
         if stay.checkpoint:
             last = [one for one in task.stays if one.has_begun][-1]
@@ -227,10 +268,16 @@ class ListLaws:
         if life.end.cause is msg.EndCause.STOPPED:
             self._stopped(stay)
         elif not life.end.is_success:
-            stay.has_failed = True
-            task.failures += 1
-        elif not life.session.life.is_setup:
+            stay.failed_at = self._world.now
+            stay.failures += 1
+        elif life.session.life.is_setup:
+            return
+        elif self._world.omits_outputs(stay.group, stay.provider):
+            stay.failed_at = self._world.now
+            stay.omits_outputs = True
+        else:
             task.has_succeeded = True
+            stay.has_succeeded = True
             self.seen["task: succeeds"] += 1
 
     def _stopped(self, stay):
@@ -251,7 +298,7 @@ class ListLaws:
         task = self.tasks[identity.node]
         if task.has_succeeded:
             task.outputs = folder
-        elif not stay.checkpoint:
+        elif stay.omits_outputs or not stay.checkpoint:
             return msg.Fetched(missing=("model.pt", CHECKPOINT))
         self._folders[folder] = self._arriving[identity.node] = stay.checkpoint
         return msg.Fetched(files=1)

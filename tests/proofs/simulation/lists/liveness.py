@@ -4,13 +4,16 @@ from cluster_reconciler import messages as msg
 from cluster_reconciler.actors.reports.events import state_word
 from tests.proofs.simulation.jobs.liveness import await_the_end
 from tests.proofs.simulation.lists.facts import tasks_of
-from tests.proofs.simulation.lists.schedule import Flaw, Role
+from tests.proofs.simulation.lists.schedule import Flaw
 from tests.proofs.simulation.liveness import Found
 
 BOUND = 2 * 3600.0
+QUEUE_TIME = 200.0
+"""After how many seconds a scheduler serves a task that has no reason to leave its queue."""
 ENDED = "every task ends"
 OUT_OF_MONEY = "every task ends that has a free provider"
 NO_MACHINES = "some job has no provider that creates machines"
+_GIVE_MACHINES = Flaw.JOBS_FAIL, Flaw.OMITS_OUTPUTS
 
 
 def show(world):
@@ -23,7 +26,8 @@ def show(world):
             break
         is_in_time = (world.now - begun).total_seconds() <= BOUND
         assert is_in_time, f"tasks never end: {_shown(world)}"
-        world.run_to_next()
+        _serve_queues(world, begun)
+        assert world.run_to_next(), f"tasks never end: {_shown(world)}"
     else:
         claim = OUT_OF_MONEY if world.laws.money.is_spent else ENDED
         _check_results(world)
@@ -36,20 +40,24 @@ def show(world):
     return Found(claim, seconds, BOUND)
 
 
-def _affordable(world, group):
-    providers = [world.named[name] for name in group.provider_names]
-    is_spent = world.laws.money.is_spent
-    return [one for one in providers if not (is_spent and one.site.role is Role.PAID)]
-
-
 def _give_room(world, group):
     """Give one of the group's providers lasting room.  Return False if none creates machines."""
-    providers = _affordable(world, group)
+    providers = world.laws.affordable(group)
     working = [one for one in providers if one.site.flaw is None]
-    able = working or [one for one in providers if one.site.flaw is Flaw.JOBS_FAIL]
+    able = working or [one for one in providers if one.site.flaw in _GIVE_MACHINES]
     if able and not any(one.room for one in able):
         world.chance.pick(f"{group.group_id}/lasting room", able).resize(1)
     return bool(able)
+
+
+def _serve_queues(world, begun):
+    """A task that rightly keeps its place depends on its scheduler, so that gets room at last."""
+    for stay in world.laws.stays.values():
+        if stay.provider.room or not stay.is_queued:
+            continue
+        waited = (world.now - max(begun, stay.asked_at)).total_seconds()
+        if waited >= QUEUE_TIME and not world.laws.queues.must_leave(stay):
+            stay.provider.resize(1)
 
 
 def _unfinished(world):
@@ -58,7 +66,7 @@ def _unfinished(world):
     left = []
     for name, group in world.laws.groups.items():
         results = [world.laws.tasks[task].result for task in tasks_of(group)]
-        is_barred = hopeless & {*group.after} or not _affordable(world, group)
+        is_barred = hopeless & {*group.after} or not world.laws.affordable(group)
         if "failed" in results or (is_barred and not all(results)):
             hopeless.add(name)
         if not is_barred and not all(results):
@@ -75,19 +83,8 @@ def _check_results(world):
     assert not (is_all_done and world.driver.draining), "the budget stops a run that has finished"
     for name, task in tasks.items():
         assert (task.result == "succeeded") == bool(task.outputs), f"{name} is {task.result}"
-        if task.result == "failed":
-            _check_blame(world, task)
-
-
-def _check_blame(world, task):
-    """A task that may be repeated does not fail by one broken provider alone while another works."""
-    first, *others = (stay for stay in task.stays if stay.has_begun)
-    group = world.laws.groups[first.group.group_id]
-    is_blameless = first.provider.site.flaw and all(s.provider is first.provider for s in others)
-    lasts = (world.laws.tasks[name] for name in tasks_of(group))
-    proven = {one.stays[-1].provider for one in lasts if one.has_succeeded}
-    has_way_out = group.boot.lifecycle.retries and proven & {*_affordable(world, group)}
-    assert not (is_blameless and has_way_out), f"{first} has failed by a broken provider alone"
+    for group in world.laws.groups.values():
+        world.laws.failover.check_end(group)
 
 
 def _shown(world):

@@ -93,10 +93,12 @@ class Order:
             return "at its limit"
         if left_at and now <= max(left_at) + FIRST_REST * 2 ** min(len(left_at) - 1, 20):
             return "resting"
-        if left_at and self._yields_turn(entry, new):
-            return "resting"
-        if len(failed) >= STRIKES or any(map(self._awaits_another_try, failed)):
+        if len(failed) >= STRIKES:
             return "failing"
+        if self._may_refuse(entry, new):
+            return "by a task that fails over"
+        if new.is_visit:
+            return "by a task that leaves a queue"
         if self._is_paid(entry) and self._laws.money.is_spent:
             return "out of money"
         return ""
@@ -105,19 +107,13 @@ class Order:
         stays = self._laws.stays_of(group, provider)
         return [stay.ended_at for stay in stays if stay.ended_at and not stay.has_begun]
 
-    def _yields_turn(self, entry, new):
-        """A scheduler that was left in vain may rest again at each later move between others."""
-        moves = self._left_at(new.group, None)
-        is_scheduler = self._world.named[entry.provider].site.role is Role.QUEUE
-        return is_scheduler and new.asked_at <= max(moves) + FIRST_REST
-
-    def _awaits_another_try(self, name):
-        """A refunded try must not go back to where the task has failed."""
-        task = self._laws.tasks[name]
-        stay = task.stays[-1]
-        is_refunded = task.failures + task.mishaps >= stay.group.boot.lifecycle.tries
-        has_machine = stay.machine_at and stay.machine_at < self._world.now and not stay.has_failed
-        return is_refunded and not (has_machine or task.result)
+    def _may_refuse(self, entry, new):
+        """Return whether the task may have failed over, to other entries than this one."""
+        task = self._laws.tasks[new.identity.node]
+        stays = self._laws.stays_of(new.group, entry.provider)
+        is_proven = any(s.has_succeeded and s.ended_at and s.ended_at < new.asked_at for s in stays)
+        was_there = any(stay.provider.kind == entry.provider for stay in task.stays)
+        return task.may_fail_over and (was_there or not (entry.failover and is_proven))
 
     def _is_paid(self, entry):
         return self._world.named[entry.provider].site.role is Role.PAID

@@ -9,7 +9,7 @@ from cluster_reconciler.executors.providers.memory_world import CallKind
 from cluster_reconciler.messages.money import IS_FREE
 from tests.kits.decider.renting import Renting
 from tests.proofs.simulation.jobs.provider import WatchedLives
-from tests.proofs.simulation.lists.schedule import POLL, PRICE, Flaw, Refusal, Role
+from tests.proofs.simulation.lists.schedule import POLL, PRICE, Flaw, Refusal, Role, Sight
 from tests.proofs.simulation.provider import SimulatedProvider
 
 CALL_FAULTS = dict.fromkeys(CallKind, ()) | {
@@ -47,6 +47,20 @@ class FreeProvider(SimulatedProvider):
         """Change how many machines it gives.  Those that exist stay."""
         self.room = room
 
+    def room_for(self, identity, spec):
+        room = self._shown_room()
+        self._laws.queues.looked(spec.group_id, self, msg.Room.FULL if self.is_off else room)
+        if self.is_off and room is not msg.Room.UNKNOWN:
+            raise ProviderError("it is switched off", is_away=True)
+        return room
+
+    def _shown_room(self):
+        if self.site.sight is Sight.BLIND:
+            return msg.Room.UNKNOWN
+        if self.has_room or self.site.sight is Sight.BOASTS:
+            return msg.Room.FREE
+        return msg.Room.FULL
+
     def prepare_lease(self, identity, spec, price_max):
         stay = self._laws.asked(self, identity, spec)
         self.is_used |= not self.is_off
@@ -69,6 +83,8 @@ class FreeProvider(SimulatedProvider):
         return created
 
     def _play_recorded(self, call, effect):
+        if call.kind is CallKind.DESTROY_LEASE:
+            self._laws.cancels(call.identity)
         try:
             if self.is_off:
                 raise ProviderError("it is switched off", is_away=True)

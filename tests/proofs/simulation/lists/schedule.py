@@ -34,6 +34,7 @@ class Flaw(StrEnum):
     CREATES_HANG = "creates hang"
     CREATES_UNKNOWN = "creates have an unknown outcome"
     JOBS_FAIL = "every job fails"
+    OMITS_OUTPUTS = "every job omits its required outputs"
     OFF = "is off from the start"
 
 
@@ -45,27 +46,61 @@ class Refusal(StrEnum):
     PUTS_OFF = auto()
 
 
+class Sight(StrEnum):
+    """Says what a provider answers to a look at its room."""
+
+    TRUE = "shows its room"
+    BLIND = "cannot show its room"
+    BOASTS = "lists offers that cannot be rented"
+
+
+class Theme(StrEnum):
+    """Says what a seed makes likely, because it would be rare by chance alone."""
+
+    ANY = auto()
+    QUEUES = auto()
+    """The first provider is a busy scheduler, and the others are often full too."""
+    FAILURES = auto()
+    """Many tasks that have `retries` fail on the first provider."""
+
+
 class Site(Provider, frozen=True):
     role: Role = Role.FREE
     flaw: Flaw | None = None
     refusal: Refusal = Refusal.SAYS_FULL
+    sight: Sight = Sight.TRUE
+    is_small: bool = False
+    """Whether the large tasks fail on it."""
 
 
 class Listed(Scenario, frozen=True):
     """Some of its jobs list several providers."""
 
+    large: frozenset[str] = frozenset()
+    """The tasks that fail on small providers."""
+    typos: frozenset[str] = frozenset()
+    """The jobs whose command fails everywhere."""
 
+
+COUNTS = {Theme.ANY: (1, 1, 2, 3, 4, 7), Theme.QUEUES: (1, 1, 2, 3), Theme.FAILURES: (1, 4, 5, 5)}
+"""The sizes of a job that is the only one with a list."""
 HOME = Site("home", 0.0, 0.0, 0.0, idempotent=False, capacity=2)
 """The provider of the steps before and after, which no job lists."""
 
 
 def draw_listed(seed):
     chance = Chance(seed)
+    theme = chance.pick("theme", (Theme.ANY, Theme.ANY, *Theme))
     sites = [_site(chance, number) for number in range(chance.pick("sites", (2, 2, 3, 3, 4)))]
-    shape = _shape(chance, sites)
+    sites = _with_theme(chance, theme, sites)
+    shape = _shape(chance, theme, sites)
     rates = dict.fromkeys(RATES, 0)
     rates["calls"] = chance.pick("rate/calls", (0, 0, 0, 100))
     rates["fates"] = chance.pick("rate/fates", (0, 150, 400))
+    listed = [group for group in shape.groups if group.providers]
+    tasks = (f"{group.group_id}-{index}" for group in listed for index in range(group.count))
+    share = chance.pick("large", (600, 1000) if theme is Theme.FAILURES else (0, 0, 300, 600))
+    typos = 200 if theme is Theme.FAILURES else 50
     return Listed(
         seed=seed,
         start=T0,
@@ -85,6 +120,8 @@ def draw_listed(seed):
         rates=rates,
         moves=tuple(_moves(chance, shape, sites)),
         traced=seed % 10 == 0,
+        large=frozenset(task for task in tasks if chance.hit(f"{task}/large", share)),
+        typos=frozenset(g.group_id for g in listed if chance.hit(f"{g.group_id}/typo", typos)),
     )
 
 
@@ -93,6 +130,7 @@ def _site(chance, number):
         return chance.pick(f"site {number}/{what}", options)
 
     role = pick("role", Role.FREE, Role.FREE, *Role, *(Role.PAID,) * 2 * number)
+    sight = Sight.BLIND if role is Role.QUEUE else pick("sight", Sight.TRUE, Sight.TRUE, *Sight)
     is_broken = chance.hit(f"site {number}/broken", 220)
     return Site(
         kind=f"{role}{number}",
@@ -104,19 +142,43 @@ def _site(chance, number):
         role=role,
         flaw=pick("flaw", *Flaw, Flaw.JOBS_FAIL) if is_broken else None,
         refusal=pick("refusal", Refusal.SAYS_FULL, *Refusal),
+        sight=sight,
+        is_small=chance.hit(f"site {number}/small", 200 if number else 600),
     )
 
 
-def _shape(chance, sites):
+def _with_theme(chance, theme, sites):
+    first, *others = sites
+    if theme is Theme.FAILURES:
+        with_room = (replace(site, capacity=site.capacity or 1) for site in others)
+        return [replace(first, is_small=True, capacity=5), *with_room]
+    if theme is Theme.ANY:
+        return sites
+    themed = [_as_scheduler(replace(first, capacity=0, flaw=None), 0)]
+    for number, site in enumerate(others, 1):
+        capacity = chance.pick(f"site {number}/busy", (0, 0, site.capacity))
+        themed.append(replace(site, capacity=capacity))
+        if chance.hit(f"site {number}/scheduler", 250):
+            themed[-1] = _as_scheduler(themed[-1], number)
+    return themed
+
+
+def _as_scheduler(site, number):
+    kind = f"{Role.QUEUE}{number}"
+    return replace(site, kind=kind, role=Role.QUEUE, sight=Sight.BLIND, endpoint_delay=0.0)
+
+
+def _shape(chance, theme, sites):
     groups = []
     if chance.hit("before", 150):
         groups.append(_job(chance, "before", 1))
     after = tuple(group.group_id for group in groups)
     names = chance.pick("listed", ("a", "a", "a", "ab"))
     for name in names:
-        count = chance.pick(f"{name}/count", (1, 1, 2, 3, 4, 7) if names == "a" else (1, 2, 3))
+        counts = COUNTS[theme] if names == "a" else (1, 2, 3)
+        job = _job(chance, name, chance.pick(f"{name}/count", counts), theme)
         parallel = chance.pick(f"{name}/parallel", (None, None, None, 1, 2, 3))
-        group = replace(_job(chance, name, count), after=after, parallel=parallel)
+        group = replace(job, after=after, parallel=parallel)
         order = sites if name == "a" else _shuffled(chance, name, sites)
         groups.append(listing(group, [_entry(chance, name, group, site) for site in order]))
     if chance.hit("last", 200):
@@ -131,15 +193,17 @@ def _shape(chance, sites):
     return msg.ClusterShape(RUN, 1, tuple(groups), budget=budget, code=code)
 
 
-def _job(chance, name, count):
+def _job(chance, name, count, theme=Theme.ANY):
+    retries = (1,) if theme is Theme.FAILURES else (0, 1, 1, 2)
     checkpoints = (CHECKPOINT,) if chance.hit(f"{name}/checkpoints", 600) else ()
     lifecycle = msg.Lifecycle(
         restart="on-failure",
         restart_on=chance.pick(f"{name}/restart on", ("same-machine", "new-machine")),
-        retries=chance.pick(f"{name}/retries", (0, 1, 1, 2)),
+        retries=chance.pick(f"{name}/retries", retries),
         outputs=("model.pt", *checkpoints),
         outputs_to="/results",
         checkpoints=checkpoints,
+        require_outputs=chance.hit(f"{name}/require outputs", 500),
     )
     boot = msg.BootSpec(start_swactor_command="run", lifecycle=lifecycle)
     return msg.RunNodeGroupSpec(RUN, name, "worker", count, HOME.kind, boot=boot)
@@ -157,6 +221,7 @@ def _entry(chance, key, group, site):
         replace(group.boot, env={"SITE": site.kind}, lifecycle=lifecycle),
         parallel=chance.pick(f"{key}/{site.kind}/parallel", limits),
         wait=timedelta(seconds=chance.pick(f"{key}/{site.kind}/wait", waits)),
+        failover=chance.hit(f"{key}/{site.kind}/failover", 450),
     )
 
 
@@ -181,7 +246,8 @@ def _edited(chance, key, shape, sites):
         if site.kind == stays or chance.hit(f"{key}/{site.kind}/listed", 650)
     ]
     new = listing(old, entries)
-    if len(entries) == 1 and entries[0].parallel is None and shape.budget is None:
+    is_bare = entries[0].parallel is None and not entries[0].failover
+    if len(entries) == 1 and is_bare and shape.budget is None:
         new = replace(new, providers=())  # The loader reads one bare name as no list.
     groups = (new if group is old else group for group in shape.groups)
     return replace(shape, groups=tuple(groups), code={})

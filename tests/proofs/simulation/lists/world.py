@@ -73,6 +73,14 @@ class ListWorld(JobsWorld):
     def session_fate(self, call, provider):
         return None
 
+    def omits_outputs(self, group, provider):
+        return provider.site.flaw is Flaw.OMITS_OUTPUTS and group.boot.lifecycle.require_outputs
+
+    def can_succeed(self, name, group, provider):
+        is_too_large = name in self.life.large and provider.site.is_small
+        is_broken = provider.site.flaw is Flaw.JOBS_FAIL or self.omits_outputs(group, provider)
+        return not (is_too_large or is_broken or group.group_id in self.life.typos)
+
     def end_of(self, life):
         stay = self.laws.stays[life.identity]
         site = stay.provider.site
@@ -80,6 +88,8 @@ class ListWorld(JobsWorld):
             return 1.0, msg.EndCause.EXIT, 1
         if life.session.life.is_setup:
             return 2.0, msg.EndCause.EXIT, 0
+        if not self.can_succeed(life.identity.node, stay.group, stay.provider):
+            return 3.0, msg.EndCause.EXIT, int(not self.omits_outputs(stay.group, stay.provider))
         seconds = self.chance.pick(f"{life.identity.node}/takes", TAKES_S)
         if life.session.boot.lifecycle.checkpoints:
             self.after(seconds / 4, partial(self._save, stay, life))
