@@ -92,7 +92,8 @@ class Failover:
         let_down = {stay.provider for stay in ran if stay.has_failed or stay.has_mishap}
         is_blameless = len(let_down) == 1 and ran[0].provider.site.flaw is Flaw.JOBS_FAIL
         for provider in self._laws.affordable(group):
-            is_proven = provider.room and self.has_success(group, provider.kind)
+            has_lasting_room = provider.room and not provider.has_late_room
+            is_proven = has_lasting_room and self.has_success(group, provider.kind)
             if not is_proven or provider in let_down or not task.may_fail_over:
                 continue
             if not self._world.can_succeed(name, group, provider):

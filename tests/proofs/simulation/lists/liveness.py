@@ -10,6 +10,9 @@ from tests.proofs.simulation.liveness import Found
 BOUND = 2 * 3600.0
 QUEUE_TIME = 200.0
 """After how many seconds a scheduler serves a task that has no reason to leave its queue."""
+LATE = 2400.0
+"""After how many seconds a proven provider gets room, if its job has set another one aside."""
+STRIKES = 3
 ENDED = "every task ends"
 OUT_OF_MONEY = "every task ends that has a free provider"
 NO_MACHINES = "some job has no provider that creates machines"
@@ -27,6 +30,9 @@ def show(world):
         is_in_time = (world.now - begun).total_seconds() <= BOUND
         assert is_in_time, f"tasks never end: {_shown(world)}"
         _serve_queues(world, begun)
+        if (world.now - begun).total_seconds() >= LATE:
+            for group in left:
+                _relieve_failing_providers(world, group)
         assert world.run_to_next(), f"tasks never end: {_shown(world)}"
     else:
         claim = OUT_OF_MONEY if world.laws.money.is_spent else ENDED
@@ -58,6 +64,19 @@ def _serve_queues(world, begun):
         waited = (world.now - max(begun, stay.asked_at)).total_seconds()
         if waited >= QUEUE_TIME and not world.laws.queues.must_leave(stay):
             stay.provider.resize(1)
+
+
+def _relieve_failing_providers(world, group):
+    """The pauses of a failing provider double, so the job depends on one that has had a success."""
+    providers = world.laws.affordable(group)
+    stays = (world.laws.stays_of(group, provider.kind) for provider in providers)
+    failed = ({stay.identity.node for stay in there if stay.has_failed} for there in stays)
+    if all(len(tasks) < STRIKES for tasks in failed):
+        return
+    for provider in providers:
+        if not provider.room and world.laws.failover.has_success(group, provider.kind):
+            provider.has_late_room = True
+            provider.resize(1)
 
 
 def _unfinished(world):

@@ -29,6 +29,8 @@ class FreeProvider(SimulatedProvider):
         self.room = site.capacity
         self.capacity = None
         self.off_until = now() + timedelta(days=365 if site.flaw is Flaw.OFF else 0)
+        self.has_late_room = False
+        """Whether its room has come only after the tasks that fail over had stopped waiting."""
         self.is_used = False
         """Whether it has ever been asked for a machine while it was on."""
         self.lives = WatchedLives(now, self.world, world)

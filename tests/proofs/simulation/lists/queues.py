@@ -92,7 +92,7 @@ class Queues:
             return
         breach = f"{stay} has left a queue for an entry that was not seen to have room"
         self._laws.require(stay.is_visit, breach)
-        visited_at = self._visited_at(stay.group, provider)
+        visited_at = self._visits.get((stay.group.group_id, provider))
         is_repeated = visited_at and self._changed_at(stay.group, provider) < visited_at
         self._laws.require(not is_repeated, f"{stay} repeats a vain visit")
         self._visits[stay.group.group_id, provider] = stay.asked_at
@@ -102,9 +102,6 @@ class Queues:
             self._laws.seen["task: leaves a queue for room that was seen"] += 1
         else:
             self._laws.seen["task: leaves a queue for an entry that cannot show room"] += 1
-
-    def _visited_at(self, group, provider):
-        return self._visits.get((group.group_id, provider))
 
     def _changed_at(self, group, provider):
         """Return when the job has last got or lost a machine there."""
@@ -121,10 +118,11 @@ class Queues:
             return False
         for provider in self._laws.affordable(group):
             shows_room = provider.site.sight is not Sight.BLIND and provider.has_room
-            has_failed = any(one.has_failed for one in self._laws.stays_of(group, provider.kind))
+            stays = self._laws.stays_of(group, provider.kind)
+            has_failed = any(one.has_failed for one in stays)
             is_sound = not (provider.site.flaw or has_failed)
-            visited_at = self._visited_at(group, provider.kind)
-            is_spent = visited_at and self._changed_at(group, provider.kind) <= visited_at
+            changed_at = self._changed_at(group, provider.kind)
+            is_spent = any(one.is_visit and one.asked_at >= changed_at for one in stays)
             if shows_room and is_sound and not is_spent:
                 return True
         return False
