@@ -64,6 +64,7 @@ def trace_world(world, path, policy):
     writer = TraceWriter(
         path, shape=cluster.desired, policy=policy, started_at=cluster.now,
         first_attempt=cluster.state.next_attempt_id, check_invariants=True,
+        paid=cluster._driver.policies.budget.paid,
     )  # fmt: skip
     cluster.record(writer)
     return writer

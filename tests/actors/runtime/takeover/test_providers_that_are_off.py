@@ -7,10 +7,11 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import Cluster, ClusterShape, RetryPolicy, StartFailed
-from cluster_reconciler.actors.runtime.takeover import first_contact
+from cluster_reconciler.actors.runtime.takeover import first_contact, from_store
 from cluster_reconciler.actors.store.file import RunStore, version_of
 from cluster_reconciler.messages import BootSpec, Lifecycle, RunNodeGroupSpec
 from cluster_reconciler.messages.group import ListedProvider
+from tests.kits.decider import several_providers
 from tests.kits.runtime.keeping import Keeping
 from tests.kits.waiting import DEADLINE_S, until
 
@@ -180,3 +181,15 @@ def test_a_takeover_keeps_the_time_since_which_tasks_have_waited(run):
 
     assert abs(store.read().waits_since["t"] - earlier) < timedelta(minutes=1)
     assert version_of(stored) == 8
+
+
+def test_an_order_that_was_never_sent_leaves_no_bill():
+    world = several_providers.Several(several_providers.sweep(1, "spot"))
+    world.run(1)
+    stored = world.stored()
+    assert stored.attempts[0].bill is not None
+
+    contact = first_contact.FirstContact(world.providers, stored.shape.run_id, used=())
+    corrected = from_store._without_unsent_orders(stored, contact)
+
+    assert (corrected.attempts, [task.bill for task in corrected.resting]) == ((), [None])

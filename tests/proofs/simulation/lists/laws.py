@@ -265,8 +265,11 @@ class ListLaws:
         stay = self.stays[life.identity]
         task = self.tasks[life.identity.node]
         stay.command = None
+        is_unfunded = stay.provider.site.role is Role.PAID and self.money.is_spent
         if life.end.cause is msg.EndCause.STOPPED:
             self._stopped(stay)
+        elif is_unfunded and not life.end.is_success:
+            self._note_mishap(stay)  # The budget has already ended it, which uses no try.
         elif not life.end.is_success:
             stay.failed_at = self._world.now
             stay.failures += 1
