@@ -103,10 +103,11 @@ def test_the_entries_say_why_a_queue_is_not_left_after_only_failures():
     world.run(1)
     world.exit(*world.on("desk"), code=1)
 
-    world.run(120)
+    world.run(60)
+    assert line_of(world, 0).endswith("only failed here; `hosts resume desk` forgets that")
+    world.run(60)
 
     assert line_of(world, 2).endswith("only failed; `failover = true` lets it rent")
-    assert line_of(world, 0).endswith("only failed here; `hosts resume desk` forgets that")
 
 
 def test_an_entry_says_that_it_shows_no_room_or_was_visited_in_vain():
