@@ -41,7 +41,7 @@ from cluster_reconciler.decider.state import (
     life_of,
 )
 from cluster_reconciler.decider.steps import due
-from cluster_reconciler.messages import LogicalNodeId, NodeGroupId, ProviderKind
+from cluster_reconciler.messages import Lifecycle, LogicalNodeId, NodeGroupId, ProviderKind
 
 IDLE_MAX = timedelta(minutes=30)
 """How long a job may have neither a machine nor a place in a queue, beyond its longest `wait`,
@@ -184,12 +184,17 @@ class Survey:
         record = self.record(entry)
         if record.set_aside_until or entry.provider not in self._usable:
             return False
-        availability = self._states[entry.provider].availability
-        if record.has_success or (availability is Availability.OPEN and not entry.rest):
+        if record.has_success:
             return True
-        if record.has_failure and any(task.bill for task in entry.attempts):
-            return False  # Keeping the queue for it would make a typo rent more.
-        return entry.machines > 0 or (availability is Availability.AT_LIMIT and not entry.rest)
+        availability = self._states[entry.provider].availability
+        is_open = availability is Availability.OPEN and not entry.rest
+        if record.is_paid and record.has_failure:
+            # Keeping the queue for it would make a typo rent more.  If it has a success after all,
+            # the failed tasks run again, unless they had only one try.
+            lifecycle = self._desired.lives[self._name].boot.lifecycle or Lifecycle()
+            return is_open and lifecycle.tries == 1
+        is_at_limit = availability is Availability.AT_LIMIT and not entry.rest
+        return is_open or is_at_limit or entry.machines > 0
 
     def _state_of(self, entry: Entry) -> EntryState:
         """Return whether the entry takes a task, or else the first reason why it does not."""

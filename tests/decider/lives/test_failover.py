@@ -283,3 +283,17 @@ def test_an_entry_that_pauses_keeps_the_tasks_that_fail_over_to_it():
         world.exit(task, code=1)
 
     assert (world.entries[1], world.node("g-0").attempt) == ("failing", 6)
+
+
+@pytest.mark.parametrize(("retries", "is_paused"), [(0, True), (1, False)])
+def test_a_cloud_that_has_only_failed_keeps_an_entry_paused_only_to_save_an_only_try(
+    retries, is_paused
+):
+    world = Several(sweep(4, entry("memory", 3), entry("spot", 2), retries=retries))
+    world.run(1)
+    world.exit(*world.on("memory"), code=1)
+    assert world.entries[0] == "failing"
+
+    world.exit("g-3", code=1)
+
+    assert (world.entries[0] == "failing") == is_paused
