@@ -12,7 +12,6 @@ there and keeps asking, until the rules of `moves.py` take it away.
 The work grows with the tasks that have an attempt or get one, so a long queue costs nothing.
 """
 
-from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from datetime import UTC, datetime, timedelta
 
@@ -75,7 +74,7 @@ def with_room(
     backlogs = {}
     moments: list[datetime] = []
     for name in desired.provider_lists:
-        survey = Survey(name, groups, observed, desired, now)
+        survey = Survey(known.get(name, Backlog()), name, groups, observed, desired, now)
         backlogs[name] = survey.backlog()
         moments += (moment for moment in survey.moments() if moment > now)
     return replace(observed, backlogs=backlogs), min(moments, default=None)
@@ -105,16 +104,18 @@ class Survey:
 
     def __init__(
         self,
+        old: Backlog,
         name: NodeGroupId,
         groups: Groups,
         observed: ClusterState,
         desired: ExpandedShape,
         now: datetime,
+        *,
         failovers: QueuedFailovers = _NO_FAILOVERS,
     ) -> None:
-        self.old = observed.backlogs.get(name) or Backlog()
+        self.old = old
         self.now = now
-        self.entries = entries_now(name, groups, observed, desired, now)
+        self.entries = entries_now(old.rests, name, groups, observed, desired, now)
         self._name = name
         self._groups = groups
         self._nodes = observed.nodes
@@ -127,7 +128,7 @@ class Survey:
         waiting = (task.record.logical_node_id for entry in self.entries for task in entry.waiting)
         some_task_waits = self._queued or any(task in desired.nodes for task in waiting)
         self._since = (self.old.since or now) if some_task_waits else None
-        self.visits = self._open_visits() if some_task_waits else {}
+        self.visits = self._open_visits() if some_task_waits and old.visits else {}
         self._idle_since = (self.old.idle_since or now) if self._is_idle() else None
         self._usable = self._find_usable()
         self._states = {entry.provider: self._state_of(entry) for entry in self.entries}
@@ -167,9 +168,9 @@ class Survey:
 
     def _find_usable(self) -> set[ProviderKind]:
         """Return the providers that may be asked.  Unusable machines never rule out all of them."""
-        funded = [e for e in self.entries if e.provider not in self._desired.out_of_budget]
-        usable = [entry for entry in funded if not self.record(entry).is_unusable]
-        return {entry.provider for entry in usable or funded}
+        funded = {entry.provider for entry in self.entries} - self._desired.out_of_budget
+        unusable = {name for name, record in self.old.records.items() if record.is_unusable}
+        return funded - unusable or funded
 
     def _find_set_aside(self) -> dict[ProviderKind, datetime]:
         """Set no entry aside without an alternative, so that a job that fails everywhere ends."""
@@ -186,7 +187,7 @@ class Survey:
             return False
         if record.has_success:
             return True
-        availability = self._states[entry.provider].availability
+        availability = self.availability(entry)
         is_open = availability is Availability.OPEN and not entry.rest
         if record.is_paid and record.has_failure:
             # Keeping the queue for it would make a typo rent more.  If it has a success after all,
@@ -225,6 +226,10 @@ class Survey:
             return opens_at
         # Tasks may have ended unseen, so the earlier entries get time to show that they have room.
         return max(opens_at, later(taken_over_at, min(entry.wait, ANSWER_TIME)))
+
+    def availability(self, entry: Entry) -> Availability:
+        """Return the entry's state, whether or not it is set aside."""
+        return self._states[entry.provider].availability
 
     def that_are(self, availability: Availability) -> list[Entry]:
         """Return the entries in this state, whether or not they are set aside."""
@@ -282,7 +287,10 @@ class Survey:
         # A busy scheduler serves only those who queue, so it gets the tasks that nobody else takes.
         full = self.that_are(Availability.FULL)
         queues = [entry for entry in full if all(map(is_in_scheduler_queue, entry.asking))]
-        places = _Places(self, self.that_are(Availability.OPEN), queues)
+        opened = self.that_are(Availability.OPEN)
+        if not (opened or queues):
+            return {}, ()
+        places = _Places(self, opened, queues)
         assigned: dict[LogicalNodeId, ProviderKind] = {}
         for targets, names in self._bound_tasks():
             for name in names:
@@ -342,16 +350,16 @@ class _Places:
         self._survey = survey
         self._opened = opened
         self._queues = queues
-        self._given: Counter[ProviderKind] = Counter()
+        self._given: dict[ProviderKind, int] = {}
 
     def take(self, targets: Targets) -> ProviderKind | None:
         """Return the provider of one more attempt, or None if its task must wait."""
         for entry in self._opened + self._queues:
-            given = self._given[entry.provider]
+            given = self._given.get(entry.provider, 0)
             if not self._survey.takes(entry, targets, given):
                 continue
             if given < entry.places():
-                self._given[entry.provider] += 1
+                self._given[entry.provider] = given + 1
                 return entry.provider
             if entry.parallel is None and entry in self._opened:
                 break  # It may have more machines, so the later entries wait for its answer.

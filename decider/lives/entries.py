@@ -1,6 +1,7 @@
 """Finds what a job holds at each entry of its list of providers: machines, and tasks that wait."""
 
 from collections import defaultdict
+from collections.abc import Mapping
 from datetime import datetime, timedelta
 from operator import attrgetter
 
@@ -14,7 +15,6 @@ from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.retry import later
 from cluster_reconciler.decider.state import (
     ACTIVE,
-    Backlog,
     ClusterState,
     InQueue,
     ManagedNode,
@@ -69,6 +69,8 @@ def lacks_machine(task: ManagedNode) -> bool:
     counts from its accepted order, since it costs money from then on.
     """
     life = life_of(task)
+    if life.has_run and life.end is None:  # Each cycle asks this of every running task.
+        return False
     has_begun = life.has_run or life.began_at is not None
     if (has_begun or task.record.connection) and not life.is_misplaced:
         return False
@@ -158,10 +160,14 @@ class Entry:
 
 
 def entries_now(
-    name: NodeGroupId, groups: Groups, observed: ClusterState, desired: ExpandedShape, now: datetime
+    rests: Mapping[ProviderKind, Rest],
+    name: NodeGroupId,
+    groups: Groups,
+    observed: ClusterState,
+    desired: ExpandedShape,
+    now: datetime,
 ) -> list[Entry]:
     """Return the job's entries in order.  Only tasks that have an attempt are examined."""
-    rests = observed.backlogs.get(name, Backlog()).rests
     attempts: defaultdict[ProviderKind, list[ManagedNode]] = defaultdict(list)
     for node_id in groups.slotted[name]:
         attempt = observed.nodes[node_id]

@@ -174,6 +174,10 @@ class ProviderHistory:
         insort(self._successes, at)
         self.unusable.discard(provider)
 
+    def knows_success_of(self, task: LogicalNodeId) -> bool:
+        """Return whether the task's success has been counted."""
+        return task in self._succeeded
+
     def works(self, provider: str) -> bool:
         """Return whether the provider has had a success, and tasks do not keep failing on it."""
         return self.record(ProviderKind(provider)).works

@@ -200,6 +200,11 @@ class Failovers:
         """Return the tasks that fail over and have no attempt, in the order of their arrival."""
         return self._queued
 
+    @property
+    def has_work(self) -> bool:
+        """Return whether any task may fail over, or waits after having done so."""
+        return bool(self._open)
+
     def note(self, task: ManagedNode) -> None:
         """Take in the present state of a task that the shape wants."""
         name = task.record.logical_node_id
@@ -232,8 +237,6 @@ class Failovers:
         is_stalled: bool,
     ) -> Iterator[ManagedNode]:
         """Yield the new state of each task that fails over, gains an entry, or stops waiting."""
-        if not self._open:
-            return
         terms = [(e.provider, self._takes_more(e), self._history.works(e.provider)) for e in usable]
         due = self._open if is_stalled or terms != self._terms else self._changed
         names = sorted(due, key=lambda name: (len(name), name))

@@ -35,6 +35,7 @@ from cluster_reconciler.messages import LogicalNodeId, ProviderKind, Room
 
 VISIT_TIME = timedelta(minutes=2)
 """How long a task tries a later scheduler's queue before it goes back to the one that it left."""
+_BARRED = Availability.FAILING, Availability.CLOSED
 
 
 class Move(NamedTuple):
@@ -51,9 +52,9 @@ class Moves:
 
     def __init__(self, survey: Survey) -> None:
         self._survey = survey
-        self.watched: dict[ProviderKind, LogicalNodeId] = {}
+        self._watched: dict[ProviderKind, LogicalNodeId] = {}
         """The entries for which a task would leave a queue if they had room."""
-        self.no_moves: dict[ProviderKind, NoMove] = {}
+        self._no_moves: dict[ProviderKind, NoMove] = {}
         self._possible: list[Move] = []
         """At most one move from each entry, the last entry first."""
         free = [e for e in survey.that_are(Availability.OPEN) if not survey.has_taker(e)]
@@ -107,21 +108,21 @@ class Moves:
         survey = self._survey
         provider = entry.provider
         if survey.record(entry).seems_broken:
-            self.no_moves[provider] = NoMove.ONLY_FAILED
+            self._no_moves[provider] = NoMove.ONLY_FAILED
             return False
         if survey.record(entry).is_paid and not entry.failover and self._may_be_typo():
-            self.no_moves[provider] = NoMove.MAY_BE_TYPO
+            self._no_moves[provider] = NoMove.MAY_BE_TYPO
             return False
         if survey.was_visited(entry):
-            self.no_moves[provider] = NoMove.VAIN_VISIT
+            self._no_moves[provider] = NoMove.VAIN_VISIT
             return False
-        self.watched.setdefault(provider, task.record.logical_node_id)
+        self._watched.setdefault(provider, task.record.logical_node_id)
         room = survey.old.seen.get(provider)
         if room is Room.FULL:
-            self.no_moves[provider] = NoMove.NO_ROOM
+            self._no_moves[provider] = NoMove.NO_ROOM
             return False
         if room is Room.UNKNOWN and entry.rest is not None:
-            self.no_moves[provider] = NoMove.VAIN_VISIT
+            self._no_moves[provider] = NoMove.VAIN_VISIT
             return False
         return room is not None
 
@@ -137,11 +138,15 @@ class Moves:
     def dismissed_tasks(self) -> list[ManagedNode]:
         """Return the tasks that wait at a provider from which they must not get a machine."""
         survey = self._survey
-        barred = survey.that_are(Availability.FAILING)
-        barred += survey.that_are(Availability.CLOSED)  # An edit has made its `wait` longer.
-        paused = [e for e in survey.entries if survey.is_set_aside(e) and e not in barred]
-        tasks = [task for entry in barred for task in entry.asking]
-        tasks += (task for e in paused for task in e.asking if self._must_avoid(task, e))
+        tasks: list[ManagedNode] = []
+        for entry in survey.entries:
+            if not entry.asking:
+                continue
+            # An entry with waiting tasks closes if an edit makes its `wait` longer.
+            if survey.availability(entry) in _BARRED:
+                tasks += entry.asking
+            elif survey.is_set_aside(entry):
+                tasks += (task for task in entry.asking if self._must_avoid(task, entry))
         return [*filter(can_leave, tasks)]
 
     def _must_avoid(self, task: ManagedNode, entry: Entry) -> bool:
@@ -165,6 +170,13 @@ class Moves:
             for task in entry.waiting:
                 if task.deleting_since is not None:
                     yield later(task.deleting_since, ANSWER_TIME)
+
+    def with_looks(self, backlog: Backlog) -> Backlog:
+        """Return the backlog with the entries to watch, and without the looks at any other."""
+        if not (self._watched or self._no_moves or backlog.watched or backlog.no_moves):
+            return backlog
+        seen = {name: room for name, room in backlog.seen.items() if name in self._watched}
+        return replace(backlog, watched=self._watched, seen=seen, no_moves=self._no_moves)
 
     def moments(self) -> Iterator[datetime]:
         """Yield the times at which a task may move."""

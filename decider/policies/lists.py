@@ -78,14 +78,20 @@ class _JobIndex:
     def __init__(self) -> None:
         self.history = ProviderHistory()
         self.failovers = Failovers(self.history)
+        self.records: dict[ProviderKind, TrackRecord] | None = None
+        """The history's summary of each entry, or None if it must be made anew."""
+        self.paid_known = 0
+        """How many providers were known to rent when that summary was made."""
         self.announced: set[ProviderKind] = set()
         """The providers that the user was told are set aside, and not yet that they are cleared."""
 
     def note(self, task: ManagedNode, desired: ExpandedShape) -> None:
         life = life_of(task)
-        if life.end is None and not (life.provider_setbacks or life.goes_to):
-            return
         name = task.record.logical_node_id
+        has_no_failure = not (life.provider_setbacks or life.goes_to or life.lacks)
+        if has_no_failure and (life.end is None or self.history.knows_success_of(name)):
+            return
+        self.records = None
         counts = is_current(task, desired)  # Otherwise the user has changed or restarted it.
         if counts and name in desired.pinned_entries:
             # A failure with earlier settings says nothing against the entry as it is now.
@@ -126,7 +132,9 @@ class ListPolicy:
             # One more unusable machine would fail the task, so its provider takes the blame.
             excused = fold_fairly(situation, replace(task, failed_rentals=0), news)
             if excused.failed_rentals:
-                self._jobs[task.record.group_id].history.unusable.add(task.record.desired.provider)
+                job = self._jobs[task.record.group_id]
+                job.history.unusable.add(task.record.desired.provider)
+                job.records = None
                 return replace(excused, failed_rentals=0)
         return with_provider_setback(task, with_answer(fold_fairly(situation, task, news), news))
 
@@ -164,6 +172,8 @@ class ListPolicy:
         self._desired = desired
         revised = []
         for name, job in self._jobs.items():
+            if not job.failovers.has_work:
+                continue
             ruled_out = job.history.unusable.union(desired.out_of_budget)
             entries = entries_of(desired.lives[name]).values()
             usable = [entry for entry in entries if entry.provider not in ruled_out]
@@ -197,8 +207,9 @@ class ListPolicy:
         moments: list[datetime] = []
         for name in situation.desired.provider_lists:
             old = state.backlogs.get(name) or Backlog()
-            judged = replace(old, records=self._records(name, situation.desired))
-            step = self._advance(name, judged, groups, situation)
+            if old.records is not (records := self._records(name, situation.desired)):
+                old = replace(old, records=records)
+            step = self._advance(name, old, groups, situation)
             backlogs[name] = step.backlog
             notices += _changed_verdicts(name, step.backlog, self._jobs[name])
             leaving += (_leaving(task, step.backlog) for task in step.leaving)
@@ -214,34 +225,35 @@ class ListPolicy:
     def _records(
         self, name: NodeGroupId, desired: ExpandedShape
     ) -> dict[ProviderKind, TrackRecord]:
-        history = self._jobs[name].history
+        job = self._jobs[name]
+        if job.records is not None and job.paid_known == len(self._paid):
+            return job.records
         has_one_try = (desired.lives[name].boot.lifecycle or Lifecycle()).tries == 1
-        return {
-            provider: history.record(
+        job.paid_known = len(self._paid)
+        job.records = {
+            provider: job.history.record(
                 provider, is_paid=provider in self._paid, has_one_try=has_one_try
             )
             for provider in map(ProviderKind, desired.provider_lists[name])
         }
+        return job.records
 
     def _advance(
         self, name: NodeGroupId, old: Backlog, groups: Groups, situation: Situation
     ) -> _JobStep:
-        def survey_of(backlog: Backlog) -> Survey:
-            state = replace(situation.state, backlogs={name: backlog})
-            failovers = self._jobs[name].failovers.queued
-            return Survey(name, groups, state, situation.desired, situation.now, failovers)
-
-        survey = survey_of(old)
+        failovers = self._jobs[name].failovers.queued
+        state = situation.state
+        desired = situation.desired
+        now = situation.now
+        survey = Survey(old, name, groups, state, desired, now, failovers=failovers)
         moves = Moves(survey)
         leaving = moves.dismissed_tasks()
         if not leaving and (move := moves.due_move()) is not None:
             leaving = [move.task]
-            survey = survey_of(after_move(survey.backlog(), move, situation.now))
+            rested = after_move(survey.backlog(), move, now)
+            survey = Survey(rested, name, groups, state, desired, now, failovers=failovers)
             moves = Moves(survey)
-        seen = {provider: room for provider, room in old.seen.items() if provider in moves.watched}
-        backlog = replace(
-            survey.backlog(), watched=moves.watched, seen=seen, no_moves=moves.no_moves
-        )
+        backlog = moves.with_looks(survey.backlog())
         return _JobStep(backlog, leaving, [*survey.moments(), *moves.moments()])
 
 

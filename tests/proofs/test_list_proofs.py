@@ -103,8 +103,8 @@ def take_a_full_entry_for_free(put):
 
 
 def leave_a_queue_without_a_look(put):
-    def wrong(survey, *values, right=backlog.Survey.__init__):
-        right(survey, *values)
+    def wrong(survey, *values, right=backlog.Survey.__init__, **options):
+        right(survey, *values, **options)
         unseen = {entry.provider: Room.UNKNOWN for entry in survey.entries}
         survey.old = replace(survey.old, seen=unseen | survey.old.seen)
 

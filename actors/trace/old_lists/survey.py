@@ -104,7 +104,7 @@ class _Survey:
         self._old = old
         self._blame = blame
         self._now = now
-        self._entries = entries_now(name, groups, observed, desired, now)
+        self._entries = entries_now(old.rests, name, groups, observed, desired, now)
         self._queued = count_queued(name, groups, observed, desired)
         slots = groups.count(name, Condition.HAS_SLOT)
         self._is_at_limit = group.parallel is not None and slots >= group.parallel
