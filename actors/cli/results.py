@@ -81,17 +81,23 @@ def result_lines(
     causes = RepeatedCauses()
     for row, line in zip(rows, lines, strict=True):
         yield line
-        if len(row) == 1 and row[0].error and row[0].state != "stopped":
-            yield f"    {printable(causes.shortened(row[0].error, row[0].node))}"
-        if len(row) == 1 and row[0].failover and row[0].failover.is_news:
-            yield printable(f"    {failover_text(row[0].failover)}")
-        if missing := Counter(name for node in row for name in node.missing_outputs):
-            yield printable(f"    missing outputs: {', '.join(missing)}")
-        if note := unwritten_note(name for node in row for name in node.unwritten_outputs):
-            yield printable(f"    {note}")
+        yield from (printable(f"    {note}") for note in _below_row(row, causes))
     yield from map(printable, _notes_on(jobs, numbers or {}))
     with_remarks = not condensed or is_controller()
     yield from map(printable, stale_lines(jobs, unlisted_in(status), with_remarks=with_remarks))
+
+
+def _below_row(row: Sequence[NodeView], causes: RepeatedCauses) -> Iterator[str]:
+    """Yield a single job's cause and failover, and what the row's jobs have not made."""
+    job, *others = row
+    if not others and job.error and job.state != "stopped":
+        yield causes.shortened(job.error, job.node)
+    if not others and job.failover and job.failover.is_news:
+        yield failover_text(job.failover)
+    if missing := Counter(name for node in row for name in node.missing_outputs):
+        yield f"missing outputs: {', '.join(missing)}"
+    if note := unwritten_note(name for node in row for name in node.unwritten_outputs):
+        yield note
 
 
 def result_text(status: RunStatus) -> str:

@@ -151,11 +151,19 @@ def failover_status(
     failed_on = tuple(name for name in dict.fromkeys(places) if name in entries)
     if not (has_failed and may_fail_over(task)):
         return FailoverStatus(failed_on, awaits=life.goes_to if awaits_failover(task) else ())
+    return _prospects(task, failed_on, state, desired)
+
+
+def _prospects(
+    task: ManagedNode, failed_on: Targets, state: ClusterState, desired: ExpandedShape
+) -> FailoverStatus:
+    """Say what could give new tries to a failed task that no entry has taken."""
+    group = task.record.group_id
     records = defaultdict(TrackRecord, state.backlogs.get(group, Backlog()).records)
     ruled_out = tried_providers(task).union(desired.out_of_budget)
     untried = [
         entry
-        for entry in entries.values()
+        for entry in desired.lives[group].providers
         if entry.provider not in ruled_out and not records[entry.provider].is_unusable
     ]
     is_blameless = _is_blameless(task, lambda name: records[ProviderKind(name)].works)

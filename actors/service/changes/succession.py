@@ -45,13 +45,15 @@ def refuse_to_disturb_nodes(desired: DesiredShape, loading: Loading, folder: Run
     else:
         return
     cause = printable(f"the edits of {loading.file} would {effect}")
-    apply = hint(folder, "apply", anywhere=True)
+    apply = hint(folder, "apply" if disturbed else "apply --no-restart", anywhere=True)
     if report.refused_providers:
         raise RequestRefused(
             f"{cause}; add only the provider's table, restart the reconciler, "
             f"and then make the other edits with {apply}"
         )
-    raise RequestRefused(f"{cause}; undo them, or run {apply} first")
+    if disturbed:
+        raise RequestRefused(f"{cause}; undo them, or run {apply} first")
+    raise RequestRefused(f"{cause}; make them with {apply} first")
 
 
 def _would_renew_code(desired: DesiredShape, loading: Loading) -> bool:
