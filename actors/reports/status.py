@@ -349,7 +349,6 @@ def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
 
     trials, nodes = on_trial(state, desired, now), tuple(map(status_of, shown))
     nodes = _with_trials(_with_lives_and_stops(nodes, lives, desired), trials)
-    of_lists = failure_warnings(listed_state, desired, provider_errors)
     return ClusterStatus(
         at=now,
         run_id=desired.shape.run_id,
@@ -359,7 +358,7 @@ def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
         counts=_counts(nodes, unlisted),
         nodes=nodes,
         requeue_at=requeue_at,
-        warnings=(*warnings, *changes.warnings, *of_lists),
+        warnings=warnings + _warnings(changes, listed_state, desired, provider_errors),
         stalled=changes.stalled,
         finished=lives.groups.have_finished(desired),
         failure=lives.first_failure(),
@@ -367,6 +366,15 @@ def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
         on_trial=trials,
         entries=tuple(entry_statuses(listed_state, desired, provider_errors, now)),
     )
+
+
+def _warnings(
+    changes: Changes,
+    state: ClusterState,
+    desired: ExpandedShape,
+    provider_errors: Mapping[tuple[NodeGroupId, str], EntryError],
+) -> tuple[str, ...]:
+    return (*changes.warnings, *failure_warnings(state, desired, provider_errors))
 
 
 def _with_trials(
