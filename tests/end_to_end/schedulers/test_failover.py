@@ -88,6 +88,10 @@ def await_first_chance_to_leave(slurm, jobs):
     until(have_waited)
 
 
+def line_of_cloud(user):
+    return user.json("status")["groups"][0]["providers"][-1]["text"]
+
+
 def test_a_row_that_runs_out_of_memory_here_succeeds_on_an_ssh_host(user, monkeypatch):
     monkeypatch.setenv("SSH_AUTH_SOCK", "")
     python = Path(sys.executable).resolve()
@@ -128,13 +132,12 @@ def test_a_job_keeps_its_place_beside_a_sold_out_cloud_until_its_own_gpu_is_free
         Path("cluster.toml").write_text(FALLBACK.format(table=cloud.table()))
         user("up -d -y")
         place = until(lambda: busy_slurm.jobs("PENDING"), lambda: user("status"))
-        searches = len(cloud.requests)
 
         await_first_chance_to_leave(busy_slurm, place.keys())
+        until(lambda: "until it is seen to have room" in line_of_cloud(user), lambda: user.out)
         home.set(0, processes=[])
         user("wait")
 
-        assert any(name == "search" for name, _ in cloud.requests[searches:])
         assert not cloud.rentals
     assert Path("outputs/t-0/result").read_text() == "at home\n"
     assert not busy_slurm.jobs("PENDING")
