@@ -71,7 +71,7 @@ def test_apply_command_without_a_terminal_exits_2_and_asks_for_the_yes_flag(user
     user.write(count=3, top='name = "job"\nunattended = "2h"')
 
     assert "it or the files that it names have changed" in user("status")
-    assert "add --yes" in user("apply", 2) and "needs a new start" in user.out
+    assert "add --yes" in user("apply", 2) and "needs `restart --reconciler`" in user.out
 
 
 def test_apply_command_refuses_a_plan_made_before_the_run_was_scaled(user):
