@@ -69,7 +69,7 @@ class EntryStatus(Struct, frozen=True, gc=False):
     needs_user: bool = False
     """Whether the provider gives no machine until the user acts."""
     billing: tuple[LogicalNodeId, ...] = ()
-    """Those of the `waiting` tasks that have a rented machine."""
+    """The tasks whose rented machines cost money here, although no command runs on them."""
     is_pausing: bool = False
     """Whether a failing entry still gets a single task after each pause."""
     no_move: NoMove | None = None
