@@ -54,7 +54,7 @@ function progress(status) {
   }
   const done = jobs.filter((job) => job.result === "succeeded");
   return card("Jobs", [number(done.length), h("small", ` of ${number(jobs.length)} succeeded`, status.run.cancelled > 0 && `, ${number(status.run.cancelled)}\u00a0cancelled`)],
-    stack(tally(jobs), "jobs"), (status.isLive && latestLine(status, jobs)) || pace(status, jobs, done));
+    stack(tally(jobs), "jobs"), (status.isLive && latestLine(status, jobs)) || pace(status, jobs));
 }
 
 /** Once no job waits for its turn, a job's own output tells best how far it is. */
@@ -65,17 +65,29 @@ function latestLine({ run }, jobs) {
   return line && h("p.note.latest", { title: `The latest line of ${job.node}` }, plain(line.text));
 }
 
-function pace({ at }, jobs, done) {
+/** Returns the group that is most of the work, with its median.  A sweep counts before a single step. */
+function mainGroup(groups) {
+  const timed = groups.flatMap(([group, jobs]) => {
+    const durations = jobs.filter((job) => job.result === "succeeded" && job.duration != null).map((job) => job.duration);
+    const median = durations.sort((a, b) => a - b)[durations.length >> 1];
+    return durations.length ? [{ group, median, isSweep: jobs.length > 1, work: median * jobs.length }] : [];
+  });
+  return timed.sort((a, b) => b.isSweep - a.isSweep || b.work - a.work)[0];
+}
+
+function pace({ at, isLive }, jobs) {
   const open = jobs.filter((job) => !job.result);
-  const alike = done.filter((job) => job.duration != null && job.group === (open[0] ?? done[0]).group);
-  if (!alike.length) return null;
-  const median = alike.map((job) => job.duration).sort((a, b) => a - b)[alike.length >> 1];
+  const groups = [...Map.groupBy(jobs, (job) => job.group)];
+  const unfinished = groups.filter(([, members]) => members.some((job) => !job.result));
+  const main = mainGroup(isLive && open.length ? unfinished : groups);
+  if (!main) return null;
+  const { group, median } = main;
   const running = open.filter((job) => job.state === "running");
   // The jobs that have ended say nothing about the rest if those take much longer.
   const late = running.filter((job) => secondsBetween(job.started_at, at) > 2 * median + 5);
   const canTell =
-    late.length < running.length / 2 && open.length > running.length && open.every((job) => job.group === open[0].group);
-  return note(`median ${span(median)} a job`, canTell && `about ${span((median * open.length) / running.length)} left`);
+    late.length < running.length / 2 && open.length > running.length && open.every((job) => job.group === group);
+  return note(`median ${span(median)} a job${groups.length > 1 ? ` in ${group}` : ""}`, canTell && `about ${span((median * open.length) / running.length)} left`);
 }
 
 function spend({ run, listsProviders }) {
