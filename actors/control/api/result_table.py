@@ -23,8 +23,8 @@ NUMBERS_MAX = 200
 TOO_MANY = f"numbers beyond the first {NUMBERS_MAX} are shown only on request"
 
 _NUMBER = lazy_pattern(r"[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?", re.ASCII)
-"""Matches a cell of the results table that is a number, such as `-1.5e3`.  `assets/plot.js` uses
-the same rule.
+"""Matches a cell of the results table that is a number, such as `-1.5e3`.  `assets/settings.js`
+uses the same rule.
 """
 _WORDS = {"nan": "NaN", "inf": "Infinity", "-inf": "-Infinity"}
 

@@ -15,6 +15,8 @@ import { empty, nodeBadge, percent, toggle } from "./widgets.js";
 /** api.py accepts this many names. */
 const JOBS_MAX = 200;
 const LEGEND_MAX = 10;
+/** With longer settings than this, the legend names the jobs. */
+const ENTRY_MAX = 48;
 const CROWD = 12;
 /** The marks at the end of a line.  The arrows show where a line leaves the plot for good. */
 const MARKS = { running: "●", failed: "✕", cancelled: "■", "not finite": "◆", "above the plot": "▲", "below the plot": "▼" };
@@ -78,15 +80,13 @@ export function curves(status, table, data, nodes) {
 function draw(table, data, nodes) {
   const { scale, outliers } = route();
   const { left, up, hasOutliers, lines: placed } = layOut(data, { isLog: scale ? scale === "log" : undefined, showsOutliers: Boolean(outliers) });
-  const varied = table.settings.filter((name) => table.rows.some((row) => row[name] !== table.rows[0][name]));
-  const settingsOf = (row) => plain(varied.filter((name) => row[name] != null).map((name) => `${name}=${row[name]}`).join(" "));
-  const colours = colouring(table.rows, varied, settingsOf);
+  const colours = colouring(table);
   const byNode = new Map(placed.map((line) => [line.node, line])), stale = new Set(table.stale);
   const lines = table.rows.filter((row) => byNode.has(row.node) && nodes.has(row.node)).map((row) => {
     const line = byNode.get(row.node), { state, has_old_code, has_old_command } = nodes.get(row.node);
     const isOutdated = stale.has(row.node) || (state !== "succeeded" && (has_old_code || has_old_command));
     return {
-      ...line, ...endOf(line.points, state), colour: colours.of(row), settings: settingsOf(row), age: table.age && row[table.age], note: row.note,
+      ...line, ...endOf(line.points, state), colour: colours.of(row), settings: settingsOf(table, row), age: table.age && row[table.age], note: row.note,
       look: state === "cancelled" ? "cancelled" : isOutdated ? "outdated" : null,
     };
   });
@@ -108,8 +108,14 @@ function draw(table, data, nodes) {
   };
 }
 
+function settingsOf({ varied, labels }, row, { isExact = false } = {}) {
+  const textOf = (name) => (isExact ? row[name] : labels.get(name).get(row[name]));
+  return plain(varied.filter((name) => row[name] != null).map((name) => `${name}=${textOf(name)}`).join(" "));
+}
+
 /** Colours come from all rows, so that a line keeps its colour when other jobs begin. */
-function colouring(rows, varied, settingsOf) {
+function colouring(table) {
+  const { rows, varied, labels } = table;
   const options = ["node", "state", ...varied];
   const usual = (rows.length > COLOURS.length && varied.find((name) => !REPEAT.test(name))) || "node";
   const name = options.includes(route().colour) ? route().colour : usual;
@@ -121,12 +127,15 @@ function colouring(rows, varied, settingsOf) {
     return levels.length <= COLOURS.length ? { class: COLOURS[index] } : { class: "ramp", style: { "--share": index / (levels.length - 1) } };
   };
   const listed = levels.length <= LEGEND_MAX ? levels : [0, 1, 2, 3, 4].map((part) => levels[Math.round((part * (levels.length - 1)) / 4)]);
-  const textOf = (value) => (name === "node" && settingsOf(samples.get(value))) || plain(value);
+  const ofJob = (value, options) => name === "node" && settingsOf(table, samples.get(value), options);
+  const isBrief = listed.every((value) => (ofJob(value) || "").length <= ENTRY_MAX);
+  const textOf = (value) => (isBrief && ofJob(value)) || (labels.get(name)?.get(value) ?? plain(value));
+  const exactOf = (value) => ofJob(value, { isExact: true }) || plain(value);
   return {
     of: (row) => colourOf(row[name]),
     selector: selector("coloured by", "colour", options, name, plain),
     legend: h("span.legend", listed.map((value, index) =>
-      [index > 0 && listed !== levels && "…", h("span", { title: textOf(value) }, h("i.dot", colourOf(value)), h("span", textOf(value)))])),
+      [index > 0 && listed !== levels && "…", h("span", { title: exactOf(value) }, h("i.dot", colourOf(value)), h("span", textOf(value)))])),
   };
 }
 

@@ -4,10 +4,9 @@ import { h } from "./dom.js";
 import { counted, figure, sum } from "./format.js";
 import { go, route } from "./route.js";
 import { FOREIGN, keyOf as rowKey } from "./rows.js";
+import { NUMBER } from "./settings.js";
 import { choice, empty, percent } from "./widgets.js";
 
-/** result_table.py judges alike. */
-const NUMBER = /^[+-]?(\d+\.?\d*|\.\d+)(e[+-]?\d+)?$/i;
 export const COLOURS = ["blue", "yellow", "green", "magenta", "cyan", "red"];
 export const STATE_COLOURS = { running: "green", succeeded: "blue", failed: "red", stopped: "yellow" };
 const TICKS_MAX = 12;
@@ -101,7 +100,7 @@ function grouped(rows, keyOf) {
 /** `at` gives the share of a value, and `ticks` are pairs of a share and a text. */
 export function axis(values, textOf, { isSetting, isWhole, isLog, margin = 0.05 } = {}) {
   const levels = distinct(values);
-  const own = (at) => levels.filter((_, index) => index % Math.ceil(levels.length / TICKS_MAX) === 0).map((value) => [at(value), textOf(value).slice(0, 20)]);
+  const own = (at) => levels.filter((_, index) => index % Math.ceil(levels.length / TICKS_MAX) === 0).map((value) => [at(value), textOf(value)]);
   if (levels.length < 2 || (isSetting && !levels.every(isNumber))) {
     const shares = new Map(levels.map((value, index) => [value, (index + 0.5) / levels.length]));
     return { at: (value) => shares.get(value) ?? 0.5, ticks: own((value) => shares.get(value)) };

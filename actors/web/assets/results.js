@@ -9,6 +9,7 @@ import { NAME } from "./nodes.js";
 import { plot } from "./plot.js";
 import { go, route } from "./route.js";
 import { FOREIGN, MOST_ROWS, rows } from "./rows.js";
+import { labelsOf, NUMBER, variedOf } from "./settings.js";
 import { plain } from "./terminal.js";
 import { badge, choice, empty, notice, placeholder, prose, toggle } from "./widgets.js";
 
@@ -21,11 +22,25 @@ const WIDTH_MAX = 32;
 const PINNED_MAX = 40;
 /** How many columns are out of view on the right. */
 let beyond = 0;
+/** The width of the table, in pixels. */
+let room = Infinity;
+/** These widths in pixels are those of style.css. */
+const GAP = 14, STATE_WIDTH = 104, NAME_PADDING = 22, BORDERS = 2;
+/** So many characters of a note stay, which show that a result is stale or how a job failed. */
+const NOTE_MIN = 14;
+
+const ruler = new OffscreenCanvas(0, 0).getContext("2d");
+const { fontSize, fontFamily } = getComputedStyle(document.body);
+ruler.font = `${fontSize} ${fontFamily}`;
+/** The unit `ch`, in pixels. */
+const CH = ruler.measureText("0").width;
+const charactersOf = (text) => (NUMBER.test(text) ? text.length : ruler.measureText(text).width / CH);
 
 const titleOf = (name) => (Object.hasOwn(FIXED, name) ? FIXED[name] : plain(name));
 
-function textOf(name, value) {
+function textOf(table, name, value) {
   if (value == null) return "";
+  if (table.labels.has(name)) return table.labels.get(name).get(value);
   if (typeof value !== "number") return plain(String(value));
   return name === "duration" ? span(value) : name === "cost" ? dollars(value) : figure(value);
 }
@@ -38,7 +53,10 @@ const hasNumbers = (table, row) => table.numbers.some((name) => row[name] != nul
 /** The widths need all rows, so they are measured once for each answer. */
 async function load(run, order) {
   const table = await get(runPath(run, "results"), order);
+  const valuesOf = (name) => [...new Set(table.rows.map((row) => row[name]))].filter((value) => value != null);
+  const labels = new Map(table.settings.map((name) => [name, labelsOf(valuesOf(name))]));
   const sizeOf = (name) => {
+    if (labels.has(name)) return { width: [...labels.get(name).values()].reduce((most, label) => Math.max(most, charactersOf(label)), 0) };
     let [head, tail, whole] = [0, 0, 0];
     for (const row of table.rows) {
       const value = row[name];
@@ -52,14 +70,16 @@ async function load(run, order) {
         [head, tail] = [Math.max(head, text.length - tailOf(text)), Math.max(tail, tailOf(text))];
       }
     }
-    return { width: Math.max(whole, head + tail), tail };
+    return { width: Math.min(WIDTH_MAX, Math.max(whole, head + tail)), tail };
   };
   if (order.all) table.rows.forEach((row, index) => { row[FOREIGN] = `all-${index}`; });
   // Run, date and commit are shown like settings, so the plot can also use them.
   const leading = table.columns.slice(0, table.columns.indexOf("node")).filter((name) => sizeOf(name).width);
   // The extremes of a number stand next to it.
   const numbers = [...Map.groupBy(table.numbers, seriesOf).values()].flat();
-  return { ...table, numbers, settings: [...leading, ...table.settings], leading, order, sizes: new Map(table.columns.map((name) => [name, sizeOf(name)])) };
+  const sizes = new Map(table.columns.map((name) => [name, sizeOf(name)]));
+  const varied = [...leading.filter((name) => valuesOf(name).length > 1), ...variedOf(table)];
+  return { ...table, numbers, settings: [...leading, ...table.settings], leading, varied, labels, order, sizes };
 }
 
 export function results(status) {
@@ -87,27 +107,77 @@ function comparison(status, feed, series, showsCurves) {
   if (!table) return placeholder(feed);
   if (!table.rows.length) return empty(all ? "No job is recorded in this project." : "The run has no jobs.");
   const nodes = new Map(all ? [] : status.nodes.map((node) => [node.node, node]));
-  const noteOf = (row) => (["failed", "skipped"].includes(row.state) && nodes.get(row.node)?.why) || row.note;
+  const stale = new Set(table.stale);
+  const noteOf = (row) => {
+    const note = (["failed", "skipped"].includes(row.state) && nodes.get(row.node)?.why) || row.note;
+    // A narrow column shows only how a note begins.
+    const lacksMark = stale.has(all ? `${row.run}/${row.node}` : row.node) && !note?.startsWith("stale");
+    return lacksMark ? `stale; ${note ?? ""}` : note;
+  };
   const isUsed = (name) => (name === "note" ? table.rows.some(noteOf) : table.sizes.get(name).width);
   const isPlotted = (name) => showsCurves && seriesOf(name) === series.data.number;
   const numbers = table.numbers.toSorted((a, b) => isPlotted(b) - isPlotted(a));
-  const shown = ["node", ...table.settings, "state", ...(table.provider ? [table.provider] : []), ...["duration", "cost", "note"].filter(isUsed), ...(table.age ? [table.age] : []), ...numbers];
+  const names = ["node", ...table.settings, "state", ...(table.provider ? [table.provider] : []), ...["duration", "cost", "note"].filter(isUsed), ...(table.age ? [table.age] : []), ...numbers];
+  const layout = fitted(table, names);
   const hint = status.groups.some((group) => group.summary || Object.keys(group.scalars ?? {}).length)
     ? "No job has reported a number yet."
     : "To compare numbers here, name the lines that the jobs print in `scalars`, or a file that they write in `summary`.";
   const picture = () => {
     if (showsCurves) return curves(status, table, series.data, nodes);
     if (series && !series.data && !series.error) return h("div.plot", placeholder(series));
-    return table.rows.some((row) => hasNumbers(table, row)) ? plot(table, titleOf, textOf) : h("div.toolbar", h("span.hint", prose(hint)));
+    return table.rows.some((row) => hasNumbers(table, row)) ? plot(table, titleOf, (name, value) => textOf(table, name, value)) : h("div.toolbar", h("span.hint", prose(hint)));
   };
   return [
     feed.error && notice("bad", "The table is not live.", feed.error.message),
     table.warnings.filter((text) => !status.warnings.includes(text)).map((text) => notice("off", null, text)),
     picture(),
     h("div.results", { after: watch },
-      rows(`Results of ${counted(table.rows.length, "job")}`, table.rows.slice(0, MOST_ROWS), shown.map((name) => column(table, name, nodes, noteOf)), { isLinked: showsCurves }),
-      beyond > 0 && h("button.link.beyond", { onclick: scrollOn }, counted(beyond, "more column"))),
+      unseen(table, layout),
+      rows(`Results of ${counted(table.rows.length, "job")}`, table.rows.slice(0, MOST_ROWS), layout.shown.map((name) => column(table, layout, name, nodes, noteOf)), { isLinked: showsCurves })),
   ];
+}
+
+/** Chooses the columns that leave room for the numbers, and the widths of the note in pixels. */
+function fitted(table, names) {
+  const nameLength = table.rows.reduce((most, row) => Math.max(most, row.node.length), 0);
+  const fixed = new Map([["node", nameLength * CH + NAME_PADDING], ["state", STATE_WIDTH], ["note", NOTE_MIN * CH]]);
+  const pixelsOf = (name) => (fixed.get(name) ?? widthOf(table, name) * CH) + GAP;
+  const optional = names.filter((name) => name !== table.order.sort && (table.settings.includes(name) || [table.provider, "duration", "cost"].includes(name)));
+  const varied = optional.filter((name) => table.varied.includes(name));
+  const same = optional.filter((name) => table.settings.includes(name) && !varied.includes(name));
+  const extras = optional.filter((name) => !table.settings.includes(name));
+  const wide = varied.filter((name) => name !== table.leading[0]).sort((a, b) => pixelsOf(a) - pixelsOf(b));
+  const hidden = [];
+  const without = (some) => some.filter((name) => !hidden.includes(name));
+  const spareOf = (some) => room - GAP - BORDERS - sum(some, pixelsOf);
+  for (const name of [...same, ...extras, ...wide.toReversed()]) {
+    // Even beside more numbers than fit, the settings that tell the jobs apart keep some room.
+    if (spareOf(without(names)) >= 0 || (wide.includes(name) && sum(without(varied), pixelsOf) <= room / 4)) break;
+    hidden.push(name);
+  }
+  // A wide setting may have left room for narrower columns.
+  for (const name of hidden.toReversed().filter((each) => !same.includes(each))) {
+    if (spareOf(without(names)) >= pixelsOf(name)) hidden.splice(hidden.indexOf(name), 1);
+  }
+  const shown = route().wide ? names : without(names);
+  const noteStart = GAP + sum(shown.slice(0, shown.indexOf("note")), pixelsOf);
+  const noteWidth = Math.min(widthOf(table, "note") * CH + GAP, fixed.get("note") + Math.max(0, spareOf(shown)));
+  return { shown, hidden: names.filter((name) => hidden.includes(name)), same, noteWidth, longNoteWidth: Math.max(noteWidth, room - noteStart - 2 * GAP) };
+}
+
+/** The line above the table that names the hidden columns, and counts those out of view. */
+function unseen(table, { hidden, same }) {
+  const { wide } = route();
+  const entry = (name, index) => {
+    const value = same.includes(name) ? table.rows.find((row) => row[name] != null)?.[name] : null;
+    return [index > 0 && ", ", h("span", { title: value && plain(value) }, titleOf(name), value != null && `=${textOf(table, name, value)}`)];
+  };
+  return (hidden.length > 0 || beyond > 0) && h("p.unseen",
+    hidden.length > 0 && [
+      !wide && h("span.faint", "Hidden: ", hidden.map(entry)),
+      h("button.link", { onclick: () => go({ wide: !wide && "true" }, { replace: true }) }, wide ? "Fit the columns" : "Show all columns"),
+    ],
+    beyond > 0 && h("button.link.beyond", { onclick: scrollOn }, counted(beyond, "more column")));
 }
 
 /** Many browsers show no scroll bar, and that of a long table is out of view. */
@@ -115,33 +185,39 @@ function watch(box, isNew) {
   const count = () => {
     const edge = box.getBoundingClientRect().right;
     const hidden = [...box.querySelectorAll(".head > div")].filter((cell) => cell.getBoundingClientRect().right > edge).length;
-    if (hidden !== beyond) redraw();
+    const width = box.querySelector(".rows").clientWidth;
+    if (hidden !== beyond || width !== room) redraw();
     beyond = hidden;
+    room = width;
   };
   if (isNew) box.addEventListener("scroll", count, { capture: true });
   count();
 }
 
 function scrollOn(event) {
-  const list = event.target.previousSibling;
+  const list = event.target.closest(".results").querySelector(".rows");
   list.scrollBy(list.clientWidth / 2, 0);
 }
 
-const widthOf = (table, name) => Math.min(WIDTH_MAX, Math.max(table.sizes.get(name).width + 1, titleOf(name).length + 2));
+const headOf = (table, name) => (name === table.age ? "Reported" : name === table.provider ? "Provider" : titleOf(name));
+const widthOf = (table, name) => Math.max(table.sizes.get(name).width + 0.5, Math.min(WIDTH_MAX, charactersOf(`${headOf(table, name)} ↑`) + 0.2));
 
-function column(table, name, nodes, noteOf) {
+function column(table, layout, name, nodes, noteOf) {
   const direction = table.order.sort === name && (table.order.descending ? "descending" : "ascending");
   const onclick = () => go({ sort: name, descending: direction === "ascending" && "true" }, { replace: true });
-  const title = h("button.sorts", { onclick, title: `Sort by ${titleOf(name)}` }, name === table.age ? "Reported" : name === table.provider ? "Provider" : titleOf(name));
+  const title = h("button.sorts", { onclick, title: `Sort by ${titleOf(name)}` }, headOf(table, name));
   const common = { key: name, title, sort: direction, style: { width: `${widthOf(table, name)}ch` } };
-  const text = (value, props) => h("span", { title: plain(String(value ?? "")), ...props }, textOf(name, value));
+  const text = (value, props) => h("span", { title: plain(String(value ?? "")), ...props }, textOf(table, name, value));
   if (name === "node") return { ...NAME, ...common, style: null };
   if (name === "state") return { ...common, name, style: null, cell: (row) => badge(nodes.get(row.node)?.tone ?? TONES[row.state] ?? "unknown", row.state) };
-  if (name === "note") return { ...common, name, cell: (row) => text(noteOf(row), { class: !hasNumbers(table, row) && "long" }) };
+  if (name === "note") {
+    const long = { class: "long", style: { "max-width": `${layout.longNoteWidth}px` } };
+    return { ...common, name, style: { width: `${layout.noteWidth}px` }, cell: (row) => text(noteOf(row), hasNumbers(table, row) ? {} : long) };
+  }
   if (name === table.provider) return { ...common, name: "provider", cell: (row) => text(row[name]) };
   if (name === table.age) return { ...common, name: "amount faint", cell: (row) => row[name] != null && `${span(row[name])} ago` };
   if (table.settings.includes(name)) {
-    const before = table.settings.slice(0, table.settings.indexOf(name));
+    const before = layout.shown.slice(1, layout.shown.indexOf(name));
     const offset = sum(before, (each) => widthOf(table, each));
     const style = { ...common.style, "--offset": `${offset}ch + ${14 * before.length}px` };
     return { ...common, name: offset + widthOf(table, name) <= PINNED_MAX ? "setting pinned" : "setting", style, cell: (row) => text(row[name]) };

@@ -4,7 +4,7 @@ import { keepToken } from "./api.js";
 import { redraw } from "./dom.js";
 
 /** The keys are run, tab, node, show, find, cause, of, search, previous, all, sort, descending, extremes,
- * plot, x, y, colour, number, scale and outliers. */
+ * wide, plot, x, y, colour, number, scale and outliers. */
 export const route = () => Object.fromEntries(new URLSearchParams(location.hash.slice(1)));
 
 export function href(changes, from = route()) {

@@ -341,7 +341,7 @@ def test_curves_show_nan_divergence_single_points_and_stale_results(page, desk, 
     expect(page.locator(".marks")).to_contain_text("No finite value: t-4")
     expect(curve_of(page, "t-0")).to_have_class("outdated")
     page.locator("#row-t-0 .name").hover()
-    expect(page.get_by_role("tooltip")).to_contain_text(f"kind={MARKUP}loss{MARKUP} 0")
+    expect(page.get_by_role("tooltip")).to_contain_text(f"kind=<img sr…bold</b>loss{MARKUP} 0")
     expect(page.locator(".tip .icon")).to_have_css("width", "14px")
     assert page.locator("main img, main b").count() == 0
     page.get_by_label("Show outliers").check()
@@ -415,6 +415,111 @@ cat > m <<END\n{{"epoch": 1, "runtime": $seed, "eval_loss": $lr.$seed{many}}}\nE
     page.get_by_role("button", name="more columns").click()
     expect(page.get_by_role("button", name="epoch")).not_to_be_in_viewport()
     expect(page.get_by_role("button", name="lr", exact=True)).to_be_in_viewport()
+
+
+def answer_with(page, address, jobs, **table):
+    """Make the sweep's page show these jobs, and these fields in its table of results."""
+    site = Site(urlsplit(address).port, address.partition("#token=")[2])
+    status, results = (site.get(site.run("sweep") + path) for path in ("", "/results"))
+    done = next(node for node in status["nodes"] if node["node"] == "trial-0")
+    status["nodes"] = [done | job for job in jobs]
+
+    def curves(route):
+        lines = [{"node": job["node"], "steps": [0, 1], "values": [2, 1]} for job in jobs]
+        route.fulfill(json={"number": "loss", "names": ["loss"], "curves": lines})
+
+    page.route(re.compile(r"/api/runs/[^/]+$"), lambda route: route.fulfill(json=status))
+    page.route(re.compile(r"/results(\?|$)"), lambda route: route.fulfill(json=results | table))
+    page.route(re.compile(r"/curves\?"), curves)
+    return status
+
+
+def test_six_long_settings_leave_the_numbers_and_the_marks_in_view(page, address):
+    # given a sweep with a stale result, a failure, and a first step without settings
+    numbers = ["loss", "val_loss", "val_accuracy", "tokens_per_second"]
+    rows = [
+        {
+            "node": f"trial-{n}", "data": "/datasets/wikitext-103/train.bin", "decay": "0.1",
+            "lr": ["0.00031622776601683794", "0.0031622776601683794"][n % 2],
+            "dropout": str(n / 70), "seed": str(1234567890 + n),
+            "model": f"organisation/a-long-name-{n % 3}-of-a-pretrained-model",
+            "state": "succeeded", "duration": 25, "cost": 0.5, **dict.fromkeys(numbers, 1 / 7),
+            "note": None, "folder": f"outputs/earlier/a-long-name/trial-{n}",
+        }
+        for n in range(8)
+    ]  # fmt: skip
+    columns = [*rows[0]]
+    rows[1]["note"] = "the summary has a line that is no JSON; stale: train.py has changed"
+    rows[2] |= {"state": "failed", "note": "out of memory " * 20, **dict.fromkeys(numbers)}
+    rows.append(dict.fromkeys(columns) | {"node": "prepare-0", "state": "succeeded"})
+    table = {"columns": columns, "settings": columns[1:7], "numbers": numbers, "rows": rows}
+    answer_with(page, address, [{"node": row["node"]} for row in rows], **table, stale=["trial-1"])
+    visit(page, address, "sweep")
+
+    # when
+    page.get_by_role("link", name="Results").click()
+
+    # then
+    expect(page.locator(".toolbar .legend > span")).to_have_text(["0.000316", "0.00316"])
+    expect(page.locator(".unseen")).to_contain_text("Hidden: data=/datase…rain.bin, decay=0.1")
+    expect(page.locator(".head .amount")).to_contain_text(numbers)
+    assert page.get_by_role("grid").evaluate("(list) => list.scrollWidth - list.clientWidth") == 0
+    expect(page.locator("#row-trial-0").get_by_title(rows[0]["lr"])).to_have_text("0.000316")
+    expect(page.locator("#row-trial-0")).to_contain_text("1234567890")
+    expect(page.locator("#row-trial-1 .note")).to_have_text(re.compile("^stale"))
+    expect(page.locator("#row-trial-2 .note")).to_contain_text("out of memory")
+    page.locator("#row-trial-1 .name").hover()
+    expect(page.get_by_role("tooltip")).to_contain_text("lr=0.00316 dropout=0.0143 seed=1234567891")
+    press(page, "Show all columns")
+    expect(page.locator(".head .setting")).to_have_text(columns[1:7])
+    page.unroute_all(behavior="ignoreErrors")
+
+
+def test_different_values_of_a_setting_never_get_the_same_label(page, address):
+    cases = [
+        {"1e-3": "1e-3", "3.1622776601683795e-05": "3.16e-5", "123456.789012": "123457"},
+        {"0.123412345": "0.12341", "0.123442345": "0.12344"},
+        {"3.16e-4": "3.16e-4", "0.00031622776601683794": "0.0003162"},
+        {"0.3": "0.3", "0.30000000000000004": "0.30000000000000004"},
+        {"18446744073709551615": "18446744073709551615", "none": "none"},
+        {"/data/sets/one/tokens/train.bin": "…one/tokens/tra…",
+         "/data/sets/two/tokens/train.bin": "…two/tokens/tra…"},
+    ]  # fmt: skip
+    visit(page, address, "sweep")
+
+    labels = page.evaluate(
+        """(cases) => import('/assets/settings.js').then(({ labelsOf }) =>
+            cases.map((values) => Object.fromEntries(labelsOf(values))))""",
+        [[*case] for case in cases],
+    )
+
+    assert labels == cases
+
+
+def test_the_median_is_that_of_the_sweep_and_not_of_a_step_before_or_after_it(page, address):
+    def jobs(group, count, duration=None, state="succeeded"):
+        job = {"group": group, "state": state, "duration": duration}
+        job |= {"result": state if duration else None, "started_at": status["at"]}
+        return [done | job | {"node": f"{group}-{state}-{n}"} for n in range(count)]
+
+    status = answer_with(page, address, [{}])
+    (done,) = status["nodes"]
+    trials = jobs("trial", 17, 25)
+    open_trials = jobs("trial", 2, state="running") + jobs("trial", 6, state="queued")
+    median = "median 25s a job in trial"
+    cases = [
+        (jobs("prepare", 1, 2) + trials, [median]),
+        (jobs("prepare", 1, 2) + open_trials, []),
+        (jobs("prepare", 1, 900) + trials + jobs("evaluate", 34, 1), [median]),
+        (jobs("prepare", 1, 2) + trials + open_trials, [f"{median} · about 1m 40s left"]),
+        (jobs("best", 1, state="queued") + trials + open_trials, [median]),
+    ]
+    visit(page, address, "sweep")
+
+    for status["nodes"], notes in cases:
+        next_update(page)
+        expect(page.get_by_role("region", name="Jobs").locator(".note")).to_have_text(notes)
+    page.unroute_all(behavior="ignoreErrors")
 
 
 def test_the_dashboard_says_that_succeeded_jobs_lack_outputs(page, address):
