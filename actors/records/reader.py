@@ -8,7 +8,7 @@ import os
 import re
 import stat
 from codecs import BOM_UTF8
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import cache, cached_property
@@ -36,6 +36,7 @@ from cluster_reconciler.actors.records.sharing import Sharing
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.text import printable, some
 from cluster_reconciler.messages.accounts import JobAccount, account_in
+from cluster_reconciler.messages.lifecycle import folder_name
 from cluster_reconciler.messages.records import Condition, JobRecord, TaskKey
 
 LINE_BYTES_MAX = 64 * 1024 * 1024
@@ -60,6 +61,15 @@ class RecordedStart(Struct):
     def latest(self) -> dict[TaskKey, JobRecord]:
         """Return the last record of each task."""
         return {job.task: job for job in self.jobs.values()}
+
+    def wanted_folders(self) -> set[str]:
+        """Return the folders to which the run fetches the outputs of its tasks."""
+        return {
+            absolute(f"{group.outputs_to}/{folder_name(node)}", self.project)
+            for group in self.record.groups
+            if group.outputs_to
+            for node in group.tasks
+        }
 
 
 class ParsedRecords(Struct):
@@ -233,6 +243,16 @@ class Records:
         """Return the folder with the job's outputs or what is left of them, or else None."""
         held = self._holding_for(job)
         return held.folder if held else None
+
+    def folder_of(self, job: JobRecord) -> str | None:
+        """Return the folder with the job's outputs, or None if none of its files is left."""
+        held = self._holding_for(job)
+        return held.folder if held and held.condition != "gone" else None
+
+    def folders_filled_by(self, start: RecordedStart, folders: Container[str]) -> set[str]:
+        """Return those `folders` that still hold what a job of this start has fetched to them."""
+        fetched = ((job, f"{self.home_of(job)}/{job.outputs}") for job in start.jobs.values())
+        return {path for job, path in fetched if path in folders and self.folder_of(job) == path}
 
     def condition_of(self, job: JobRecord) -> Condition:
         """Return whether the job's fetched outputs are still as it produced them."""

@@ -4,7 +4,7 @@ A `Wording` names the modes.  Commands in backticks are for a shell, so they alw
 """
 
 import os
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 
 from cluster_reconciler.actors.control.api.costs import spent_text
 from cluster_reconciler.actors.control.api.jobs import short_path
@@ -17,9 +17,11 @@ from cluster_reconciler.actors.resume.progress import History, Progress, history
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.file import Stored
 from cluster_reconciler.actors.system.text import counted
+from cluster_reconciler.executors.origins import EARLIER
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import ClusterShape
 from cluster_reconciler.messages.freshness import wanted_in
+from cluster_reconciler.messages.lifecycle import folder_name
 from cluster_reconciler.messages.records import JobRecord, TaskKey
 from cluster_reconciler.messages.start_mode import Mode
 from cluster_reconciler.messages.verdicts import Cancelled, Done, NotDone, Stale
@@ -36,6 +38,8 @@ def new_run_lines(
     shape = progress.shape
     awaited = {name: tuple(filter(None, shape.rows[name])) for name in shape.added_rows()}
     yield from _left_folders(progress.history, shape.with_added_rows(awaited))
+    done = {node for node, offer in keeping.kept.items() if offer.job.is_settled}
+    yield from shared_folders(progress.history, shape, done)
 
 
 def takeover_lines(
@@ -115,6 +119,7 @@ def plain_start_warnings(loaded: LoadedShape, wording: Wording) -> Iterator[str]
             f"what is not done, and {wording[Mode.STALE]} also what is out of date"
         )
     yield from _left_folders(history, loaded.shape)
+    yield from shared_folders(history, loaded.shape)
 
 
 def _left_folders(history: History, shape: ClusterShape) -> Iterator[str]:
@@ -129,6 +134,38 @@ def _left_folders(history: History, shape: ClusterShape) -> Iterator[str]:
     }
     if left:
         yield f"left from an earlier start, and not of this one: {some(sorted(left), NAMED_MAX)}"
+
+
+def shared_folders(
+    history: History, shape: ClusterShape, kept: Container[str] = ()
+) -> Iterator[str]:
+    """Yield a message if a job that is not `kept` will fetch to a folder of another run."""
+    folders = {
+        f"{lifecycle.outputs_to}/{folder_name(node)}"
+        for group in shape.job_groups()
+        if (lifecycle := group.boot.lifecycle) and lifecycle.outputs
+        for node in shape.tasks_of(group)
+        if node not in kept
+    }
+    own = {start.record.id for start in history.starts}
+    runs: set[str] = set()
+    shared: set[str] = set()
+    for start in history.found.starts:
+        if start.record.id in own:
+            continue
+        taken = history.found.folders_filled_by(start, folders)
+        if not (own or start.record.ended_at):  # Said only once, since it may have been killed.
+            taken |= folders & start.wanted_folders()
+        if taken:
+            runs.add(start.record.run)
+            shared |= taken
+    if shared:
+        names = some(sorted(map(short_path, shared)), NAMED_MAX)
+        yield (
+            f"this start shares {names} with run {some(sorted(runs), NAMED_MAX)}, and each new "
+            f"result moves the one before it to {EARLIER}/; to keep them apart, give each run its "
+            "own outputs_to (with `run`: --outputs-to)"
+        )
 
 
 def _old_work(progress: Progress, keeping: Keeping, wording: Wording) -> Iterator[str]:

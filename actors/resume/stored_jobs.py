@@ -47,6 +47,8 @@ def with_earlier_work(
         return _take_over(folder, start, mode, inform, wording)
     history = progress.history
     if not history.starts:
+        for line in advice.shared_folders(history, start.shape):
+            inform(line)
         return start.shape
     if mode is Mode.FAILED:
         refuse_without_inputs(progress, progress.to_run(mode), wording)

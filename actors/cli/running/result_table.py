@@ -20,6 +20,7 @@ def as_text(table: ResultTable) -> str:
     """Format the table for a terminal.  Numbers are rounded, and the columns `commit`, `cost` and
     `note` are omitted if they are empty.
     """
+    table = table.with_moves_as_notes()
     optional = "commit", "cost", "note", *filter(None, [table.age])
     unused = {name for name in optional if all(row.get(name) is None for row in table.rows)}
     columns = [name for name in table.columns if name not in unused]

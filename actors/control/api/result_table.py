@@ -8,6 +8,7 @@ from math import isfinite
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.control.api.jobs import short_path
 from cluster_reconciler.executors.patterns import lazy_pattern
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.addresses import group_of
@@ -36,8 +37,8 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
 
     name: str
     columns: tuple[str, ...]
-    """The column names: `node`, the `settings`, `state`, `duration`, `cost`, the `numbers`, and
-    `note`.  The table of all runs begins with `run`, `date` and `commit`.
+    """The column names: `node`, the `settings`, `state`, `duration`, `cost`, the `numbers`, `note`
+    and `folder`.  The table of all runs begins with `run`, `date` and `commit`.
     """
     settings: tuple[str, ...]
     """The names of the columns that hold the jobs' `matrix` parameters.  Their cells are strings.
@@ -62,6 +63,12 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
     """
     spent: dict[str, float] = {}
     """The US dollars that the run has spent at each provider, if a job lists providers."""
+    folder: str | None = None
+    """The name of the column with the absolute path at which each job's outputs are now.  Its cell
+    is None if they are gone or not yet fetched, and in a row of means.
+    """
+    moved: dict[str, str] = {}
+    """The folders that later results have moved to `earlier/`, by job name as in `stale`."""
 
     @property
     def _leading(self) -> tuple[str, ...]:
@@ -110,19 +117,20 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
                 **({"date": max(str(row["date"]) for row in rows)} if self._leading else {}),
                 "state": f"{len(done)} of {len(rows)} succeeded",
                 "note": "; ".join(notes) or None,
+                **({self.folder: None} if self.folder in columns else {}),
             }
 
         rows = tuple(starmap(merged, alike.items()))
-        return replace(self, columns=columns, settings=others, rows=rows)
+        return replace(self, columns=columns, settings=others, rows=rows, moved={})
 
     def matching(self, pattern: str) -> list[str]:
         """Return the column names that match the glob `pattern`.
 
-        If a column is literally named `pattern`, return only that name.
+        If a column is literally named `pattern`, return only that name.  No glob matches `folder`.
         """
         if pattern in self.columns:
             return [pattern]
-        return [name for name in self.columns if fnmatchcase(name, pattern)]
+        return [name for name in self.columns if name != self.folder and fnmatchcase(name, pattern)]
 
     def narrowed(self, *patterns: str) -> "ResultTable":
         """Return a copy of the table with only the columns whose names match the glob `patterns`.
@@ -138,7 +146,30 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
         numbers = tuple(name for name in columns if name in self.numbers)
         rows = tuple({name: row[name] for name in columns} for row in self.rows)
         provider = self.provider if self.provider in columns else None
-        return replace(self, columns=columns, numbers=numbers, rows=rows, provider=provider)
+        folder = self.folder if self.folder in columns else None
+        return replace(
+            self, columns=columns, numbers=numbers, rows=rows, provider=provider, folder=folder
+        )
+
+    def with_moves_as_notes(self) -> "ResultTable":
+        """Return the table for people, which names only the folders that have moved, in `note`.
+
+        A table whose `folder` was chosen by name, and so comes before `note`, stays as it is.
+        """
+        if self.folder in self.columns[:-1]:
+            return self
+
+        def noted(row: dict[str, Cell]) -> dict[str, Cell]:
+            row = row.copy()
+            if self.folder:
+                del row[self.folder]
+            if folder := self.moved.get(job_name(row)):
+                notes = f"moved to {short_path(folder)}", row["note"]
+                row["note"] = "; ".join(str(note) for note in notes if note)
+            return row
+
+        columns = tuple(name for name in self.columns if name != self.folder)
+        return replace(self, columns=columns, rows=tuple(map(noted, self.rows)), folder=None)
 
     def without_nan(self) -> "ResultTable":
         """Return the table with NaN and infinities as strings, because JSON has no such numbers."""

@@ -139,6 +139,7 @@ def _rows(
             leading=(start.label, date, commit or None),
             series=series_of(job.extremes) if with_series else {},
             provider=job.ran_on,
+            folder=records.folder_of(job),
         )
 
     rows: list[JobRow] = []

@@ -27,3 +27,7 @@ class Judged(Struct, frozen=True):
     """The `absent_summary` of the records that are only in memory, by node name."""
     is_complete: bool = False
     """Whether `summaries` stands for all ended jobs, whose files and records then stay unread."""
+    folders: dict[str, str | None] = {}
+    """Where the records find each job's outputs, by node name.  Unlike a folder's label, they also
+    know a copy of the project, and files that were overwritten.
+    """

@@ -214,6 +214,7 @@ def judged(folder: RunFiles, status: RunStatus) -> Judged:
     nodes: list[NodeView] = []
     summaries = {}
     printed = {}
+    folders = {}
     in_workdir = {group.group for group in status.groups if group.workdir}
     for node in status.nodes:
         task = task_key(node.group, node.node, node.values)
@@ -225,6 +226,7 @@ def judged(folder: RunFiles, status: RunStatus) -> Judged:
         if (outputs := records.outputs_of(job)) and outputs != node.outputs:
             view = replace(view, outputs=outputs, origin=None)  # Its label leads elsewhere.
         nodes.append(view)
+        folders[node.node] = records.folder_of(job)
         if job.printed or job.group in edited:
             from cluster_reconciler.actors.logs.scalars import Printed  # noqa: PLC0415  # slow
 
@@ -235,7 +237,8 @@ def judged(folder: RunFiles, status: RunStatus) -> Judged:
     groups = tuple(replace(g, scalars=edited.get(g.group, g.scalars)) for g in status.groups)
     logs = kept_logs(folder) if any(group.scalars for group in groups) else {}
     warnings = *warnings, *judge.warnings
-    return Judged(replace(status, groups=groups), summaries, warnings, logs, printed)
+    status = replace(status, groups=groups)
+    return Judged(status, summaries, warnings, logs, printed, folders=folders)
 
 
 def _recorded_summary(job: JobRecord, records: Records, *, in_workdir: bool) -> Summary | None:

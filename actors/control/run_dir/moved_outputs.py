@@ -7,7 +7,10 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
 from cluster_reconciler.executors import origins
+from cluster_reconciler.executors.patterns import lazy_pattern
 from cluster_reconciler.messages.lifecycle import folder_name
+
+_MOVED = lazy_pattern(rf"/{origins.EARLIER}/[^/]+-\d{{8}}-\d{{6}}[^/]*$")
 
 
 def original_outputs_folder(view: NodeView) -> str:
@@ -29,6 +32,11 @@ def current_outputs_folder(
     if folder and view.origin:
         return origins.find(folder, view.origin, listed)
     return folder if os.path.isdir(folder) else None
+
+
+def has_moved(folder: str) -> bool:
+    """Return whether this folder of outputs is one that a later fetch has put into `earlier/`."""
+    return _MOVED.search(folder) is not None
 
 
 def with_moves(status: RunStatus) -> RunStatus:

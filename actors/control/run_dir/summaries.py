@@ -6,7 +6,7 @@ setting in every row gets no column.
 """
 
 import time
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from datetime import datetime
 from fnmatch import fnmatchcase
 from functools import cache
@@ -28,7 +28,10 @@ from cluster_reconciler.actors.control.api.result_table import (
 )
 from cluster_reconciler.actors.control.api.stale_jobs import notes_of, stale_lines
 from cluster_reconciler.actors.control.run_dir.judged import Judged
-from cluster_reconciler.actors.control.run_dir.moved_outputs import current_outputs_folder
+from cluster_reconciler.actors.control.run_dir.moved_outputs import (
+    current_outputs_folder,
+    has_moved,
+)
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles
 from cluster_reconciler.actors.logs.journal import output_folder
 from cluster_reconciler.actors.logs.scalars import Printed, read_printed
@@ -44,6 +47,7 @@ from cluster_reconciler.actors.records.summary import (
 )
 from cluster_reconciler.actors.reports.staleness import GONE, UNCHECKED
 from cluster_reconciler.executors import origins
+from cluster_reconciler.executors.redaction.handed_over import is_controller
 from cluster_reconciler.messages.lifecycle import filled_summary
 from cluster_reconciler.messages.row_files import values_on_node
 
@@ -72,6 +76,7 @@ class JobRow(Struct, frozen=True, gc=False):
     series: dict[str, Series] = {}
     age: float | None = None
     provider: str = ""
+    folder: str | None = None
 
 
 def table_of(
@@ -111,6 +116,8 @@ def table_of(
     has_ages = any(job.age is not None for job in jobs)
     age = _columns(["age"], "numbers", columns)["age"] if has_ages else None
     columns += (age, "note") if age else ("note",)
+    folder = _columns(["folder"], "node", columns)["folder"]
+    columns += (folder,)
 
     def row(job: JobRow) -> dict[str, Cell]:
         is_cut = left_out and not left_out.isdisjoint(job.numbers)
@@ -122,13 +129,20 @@ def table_of(
             *(job.duration, job.cost, *map(job.numbers.get, numbers)),
             *(job.age,) * has_ages,
             _joined(notes) if any(notes) else None,
+            job.folder,
         )
         return dict(zip(columns, cells, strict=True))
 
     rows = tuple(map(row, jobs))
     stale = (job_name(cells) for cells, job in zip(rows, jobs, strict=True) if job.is_stale)
     kinds = (*settings.values(),), (*numbers.values(),)
-    return ResultTable(run, columns, *kinds, rows, (*warnings,), (*stale,), age, provider=provider)
+    moved = {
+        job_name(cells): job.folder
+        for cells, job in zip(rows, jobs, strict=True)
+        if job.folder and has_moved(job.folder)
+    }
+    table = ResultTable(run, columns, *kinds, rows, (*warnings,), (*stale,), age)
+    return replace(table, provider=provider, folder=folder, moved=moved)
 
 
 def _fits(name: str, pattern: str) -> bool:
@@ -252,7 +266,7 @@ class Summaries:
         warnings += unchecked_calls(job.values for job in jobs if job.result == "succeeded")
         table = table_of(
             judged.status.run.name,
-            rows,
+            [*_with_folders(rows, jobs, judged)],
             warnings=warnings,
             wanted=wanted,
             with_provider=lists_providers(judged.status),
@@ -419,6 +433,22 @@ class Summaries:
         if _is_over(job):
             self._ended_logs[job.node] = (job, patterns, log, with_points), printed
         return printed or judged.printed.get(job.node) or Printed()
+
+
+def _with_folders(
+    rows: Sequence[JobRow], jobs: Sequence[NodeView], judged: Judged
+) -> Iterator[JobRow]:
+    """Yield the rows with the folders in which the outputs of the ended `jobs` are now."""
+    listed = cache(origins.names_in)
+    # A controller's paths are shown as those of the laptop, where another result may still lie.
+    is_remote = is_controller()
+    for row, job in zip(rows, jobs, strict=True):
+        if job.state not in _ENDED or is_remote:
+            yield row
+        elif job.node in judged.folders:
+            yield replace(row, folder=judged.folders[job.node])
+        else:
+            yield replace(row, folder=current_outputs_folder(job, listed))
 
 
 def _summary_path(job: NodeView, group: GroupView) -> str:

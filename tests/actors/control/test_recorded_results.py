@@ -53,6 +53,7 @@ def test_a_copied_project_shows_the_same_results_and_logs_as_the_original(user, 
 
     subprocess.run(["cp", "-r", "code", "results", "cluster.toml", copy], check=True)
     forget_ended_runs()
+    table = table.replace(f",{user.folder}/results/", f",{copy}/results/")
     os.chdir(copy)
 
     assert user("results --csv") == user("results sweep --csv") == table
@@ -231,6 +232,38 @@ def test_a_result_superseded_by_a_rerun_is_listed_but_excluded_from_averages(use
 
     assert column(all_results(sort="loss"), "state") == ["superseded"] * 2 + ["succeeded"] * 2
     assert column(all_results(mean_over=["seed", "command"]), "loss") == [41.5]
+
+
+@pytest.mark.process
+@pytest.mark.usefixtures("_sweep")
+def test_the_results_of_two_runs_with_one_outputs_to_each_name_their_own_folders(
+    user, tmp_path_factory
+):
+    def losses(table):
+        return [row["folder"] and Path(row["folder"], "m.json").read_text() for row in table.rows]
+
+    first = losses(connect("sweep").results())
+    Path("b.toml").write_text(SHAPE.replace('"sweep"', '"b"').replace("layers 1", "layers 4"))
+
+    said = " ".join(user("up b.toml").split())
+
+    assert "results/of/t/t-1 with run sweep" in said and "its own outputs_to" in said
+    second = losses(connect("b").results())
+    assert losses(connect("sweep").results()) == first != second
+    assert losses(all_results()) == first + second
+    assert "moved to results/of/t/earlier/t-0-" in user("results sweep")
+    assert "moved" not in user("results b")
+
+    # A plain copy has no labels, and there one of the first run's folders is deleted.
+    copy = tmp_path_factory.mktemp("copy")
+    subprocess.run(["cp", "-r", "code", "results", "cluster.toml", "b.toml", copy], check=True)
+    forget_ended_runs()
+    os.chdir(copy)
+    shutil.rmtree(next(Path("results/of/t/earlier").glob("t-0-*")))
+    assert losses(connect("sweep").results()) == [None, first[1]]
+    assert "outputs_to" not in user("up b.toml")
+    Path("c.toml").write_text(SHAPE.replace('"sweep"', '"c"'))
+    assert "outputs_to" in user("up c.toml --resume")
 
 
 @pytest.mark.process

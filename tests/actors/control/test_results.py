@@ -83,7 +83,7 @@ def test_results_command_renames_columns_whose_names_collide():
     assert table_of(one).rows[0] == {
         "node": "t-0", "lr": "x", "matrix.node": "y", "state": "succeeded", "duration": 1.5,
         "cost": None, "summary.summary.lr": 1, "summary.lr": 2, "summary.cost": 3, "a.b": 4,
-        "a.b'": 5, "wd": "1e-3", "note": None,
+        "a.b'": 5, "wd": "1e-3", "note": None, "folder": one.outputs,
     }  # fmt: skip
 
 
@@ -332,11 +332,45 @@ def test_results_command_escapes_formulas_and_control_characters_per_output_form
     assert next(csv.DictReader(as_csv(table).split("\n"))) == {
         "node": "t-0", "flag": "'--fast", "shift": "-1e-3", "state": "succeeded", "duration": "1.5",
         "cost": "", "'=a": "' =1+1", "b": r"\x1b[2J\n\ud800", "c": "-0.5", "d": "-Infinity",
-        "note": "",
+        "note": "", "folder": os.path.abspath("outputs/t-0"),
     }  # fmt: skip
     assert r"\x1b[2J\n" in as_text(table)
     [row] = json.loads(as_json(table.without_nan()), parse_constant=pytest.fail)["rows"]
     assert (row["=a"], row["d"]) == (" =1+1", "-Infinity")
+
+
+def test_folder_follows_a_result_to_earlier_and_never_names_the_folder_of_another_run():
+    jobs = job(0, '{"loss": 1}', seed="1"), job(1, '{"loss": 2}', seed="2")
+    assert "outputs" not in as_text(table_of(*jobs))
+
+    os.renames("outputs/t-0", moved := "outputs/earlier/t-0-20260101-000000")
+    job(0, '{"loss": 3}', fetch="b")
+    table = table_of(*jobs)
+    assert table.columns[-2:] == ("note", "folder")
+    assert column(table, "folder") == [os.path.abspath(moved), jobs[1].outputs]
+    for text in as_text(table), as_text(table.narrowed("loss")):
+        assert f"moved to {moved}" in text and "outputs/t-1" not in text
+    assert "outputs/t-1" in as_text(table.narrowed("folder"))
+
+    shutil.rmtree(moved)
+    table = table_of(*jobs)
+    assert column(table, "folder") == [None, jobs[1].outputs]
+    assert column(table.mean_over("seed"), "folder") == [None]
+
+
+def test_a_setting_or_number_called_folder_keeps_its_name():
+    for one in job(0, "{}", folder="mine"), job(1, '{"folder": "mine"}'):
+        table = table_of(one)
+
+        assert (table.rows[0]["folder"], table.rows[0]["node.folder"]) == ("mine", one.outputs)
+        assert table.folder == "node.folder" and "mine" in as_text(table)
+
+
+def test_folder_is_empty_for_a_job_that_runs_again_and_on_a_controller(monkeypatch):
+    assert column(table_of(job(0, "{}", state="running")), "folder") == [None]
+
+    monkeypatch.setattr(f"{Summaries.__module__}.is_controller", lambda: True)
+    assert column(table_of(job(1, "{}")), "folder") == [None]
 
 
 def test_results_table_never_shows_another_runs_summary_file_after_the_outputs_folder_is_replaced(
@@ -429,7 +463,7 @@ until [ $i = 0 -o -e {here}/go ]; do sleep 0.05; done; echo "{{\\"loss\\": -$i}}
         ("task-0", "succeeded", 0, None),
         ("task-1", "succeeded", None, "m.json is missing"),
     ]
-    assert user("results job task-2 --csv").endswith(",,-2,\n")
+    assert user("results job task-2 --csv").endswith(f",,-2,,{user.folder}/outputs/task-2\n")
     assert "the columns are: node, state, duration, cost, loss" in user("results --sort los", 2)
     assert "no node or group" in user("results tusk", 2)
     assert len(starts()) == 3
