@@ -32,6 +32,8 @@ One lists the tracked paths, and the other holds the commit.
 """
 MIRRORED_PATCH = ".git/mirrored-patch"
 """The file in a mirrored folder that holds its uncommitted changes."""
+MIRRORED_UNTRACKED = ".git/mirrored-untracked"
+"""The file in a mirrored folder that says which of its files Git does not track."""
 _STORE_MARKS = ".lock", ".code", ".logs"
 """The endings of the names that `_of_stores` looks at."""
 _NAME = attrgetter("name")

@@ -255,6 +255,12 @@ class JobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
     """Whether tracked files in `copy` differed from the commit."""
     patch: str = ""
     """The file with those differences, relative to the folder of the records."""
+    untracked: str | None = None
+    """The file there that names the untracked files in `copy`.  It is "" if there were none, and
+    None if that is unknown.
+    """
+    untracked_patch: str = ""
+    """The file there that adds the source files among them."""
     software: str = ""
     """The digest of the `Software` of this try, once it has ended.  It is empty if unknown."""
 

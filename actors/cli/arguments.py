@@ -214,7 +214,9 @@ def make_parser(only: str | None = None) -> Parser:
     _add_exec_verbs(verb, data)
 
     new = verb("origin", "show what has made fetched outputs", "outputs/train-0", data)
-    new.add_argument("files", nargs="+", metavar="FOLDER", help="a node's folder of outputs")
+    new.add_argument(
+        "files", nargs="+", metavar="FOLDER", help="a node's folder of outputs, or a file in it"
+    )
     new.add_argument("--pins", action="store_true", help="print its packages for pip or conda")
 
     new = verb("validate", "check shape files for errors", "new.toml --against old.toml", data)

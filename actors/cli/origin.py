@@ -10,7 +10,9 @@ import msgspec
 
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import DONE, INVALID
+from cluster_reconciler.actors.cli.origin_parts import ReadStep, SavedCode, saved_code, steps_read
 from cluster_reconciler.actors.cli.output import Output
+from cluster_reconciler.actors.control.api.jobs import short_path
 from cluster_reconciler.actors.records.contents import ContentChecker
 from cluster_reconciler.actors.records.details import origin_of
 from cluster_reconciler.actors.records.holdings import Holding
@@ -44,58 +46,102 @@ _PARTS: dict[type, str] = {
 }
 
 
+class _Result(msgspec.Struct, frozen=True):
+    """Holds all that is known about a folder of outputs.  Without records, that is its label."""
+
+    folder: str
+    record: origins.Origin
+    code: SavedCode
+    changed: list[str] = []
+    """What had changed since a checkpoint from which the job continued."""
+    software: Software = msgspec.field(default_factory=Software)
+    cost: float | None = None
+    """The cost, if the job lists providers."""
+    steps: list[ReadStep] | None = None
+
+
 def origin(options: Options, output: Output) -> int:
-    """Print which run, command and code produced each given output folder.
+    """Print which run, command and code produced each given output folder, or a path inside one.
 
     This works even if the run no longer exists.
     """
 
     @cache
-    def records_in(home: str) -> Records:
-        records = read([home])
+    def records_in(*homes: str) -> Records:
+        records = read(homes)
         records.checker = ContentChecker(waits=True)
-        output.inform_escaped(*records.faults)
+        output.inform_escaped(*(fault for fault in records.faults if fault not in faults))
+        faults.update(records.faults)
         return records
 
     if options.pins and (options.json or len(options.files) > 1):
         output.inform("--pins prints one file; name one folder, and leave out --json")
         return INVALID
-    code, gap = DONE, ""
-    for folder in options.files:
-        real = os.path.realpath(folder)
-        record, patch, changed, software, cost = _recorded(real, records_in, output)
-        if record is None:
-            why = "has no record of its origin" if os.path.isdir(folder) else "is no folder"
+    faults: set[str] = set()
+    code = DONE
+    gap = ""
+    for path in options.files:
+        found = (_recorded(folder, path, records_in, output) for folder in _folders_around(path))
+        result = next(filter(None, found), None)
+        if result is None:
+            why = "has no record of its origin" if os.path.lexists(path) else "does not exist"
             output.inform_escaped(
-                f"{folder} {why}; name a node's folder as it was fetched: outputs/NODE"
+                f"{path} {why}; name a node's folder as it was fetched: outputs/NODE"
             )
             code = INVALID
         elif options.pins:
-            code = _print_pins(folder, software, output)
+            code = _print_pins(path, result.software, output)
         elif options.json:
-            named = msgspec.to_builtins(record) | {"folder": printable(folder)}
-            del named["digest"]  # A copy of small outputs has none, but must show the same origin.
-            named.pop("written", None)  # It serves only the next try.
-            named["patch"] = printable(patch) or None
-            named["changed_since_checkpoint"] = changed
-            named["python"] = software.python
-            named["packages"] = software.packages if software.has_environment else None
-            named["image_id"] = software.image_id or None
-            if cost is not None:
-                named["cost"] = cost
-            output.data(msgspec.json.encode(named).decode())
+            output.data(msgspec.json.encode(_as_json(result)).decode())
         else:
-            facts = [("folder", folder), *_facts(record), ("patch", patch)]
-            if changed:
-                facts.append(
-                    ("continued", f"from a checkpoint that differs in: {', '.join(changed)}")
-                )
-            if cost is not None:
-                facts.append(("cost", f"about {dollars(cost)}, for all its rented machines"))
-            facts += _software_facts(software)
-            output.data(gap + "\n".join(printable(f"{k:<10} {text}") for k, text in facts if text))
+            lines = (printable(f"{label:<10} {text}") for label, text in _text(result) if text)
+            output.data(gap + "\n".join(lines))
             gap = "\n"
     return code
+
+
+def _folders_around(path: str) -> Iterator[str]:
+    """Yield the folders that may be the result to which `path` belongs, the innermost first.
+
+    A link belongs to the result that it points into, or else to the one that it lies in.
+    """
+    if not os.path.lexists(path):
+        return
+    if os.path.isdir(path):
+        yield path
+    above = (*Path(os.path.realpath(path)).parents, *Path(os.path.abspath(path)).parents)
+    yield from (short_path(str(folder)) for folder in dict.fromkeys(above))
+
+
+def _as_json(result: _Result) -> object:
+    software = result.software
+    named = msgspec.to_builtins(result.record) | {"folder": printable(result.folder)}
+    del named["digest"]  # A copy of small outputs has none, but must show the same origin.
+    named.pop("written", None)  # It serves only the next try.
+    named |= result.code.fields()
+    named["changed_since_checkpoint"] = result.changed
+    named["python"] = software.python
+    named["packages"] = software.packages if software.has_environment else None
+    named["image_id"] = software.image_id or None
+    if result.cost is not None:
+        named["cost"] = result.cost
+    named["read"] = msgspec.to_builtins(result.steps)
+    return origins.as_text(named)
+
+
+def _text(result: _Result) -> Iterator[tuple[str, str]]:
+    yield "folder", result.folder
+    yield from _facts(result.record)
+    yield from result.code.facts()
+    if result.steps is None:
+        yield "read", "whether it got results of other jobs is not recorded"
+    for step in result.steps or ():
+        yield from step.facts()
+    if result.changed:
+        yield "continued", f"from a checkpoint that differs in: {', '.join(result.changed)}"
+    if result.cost is not None:
+        yield "cost", f"about {dollars(result.cost)}, for all its rented machines"
+    yield from _software_facts(result.software)
 
 
 def _print_pins(folder: str, software: Software, output: Output) -> int:
@@ -109,35 +155,57 @@ def _print_pins(folder: str, software: Software, output: Output) -> int:
 
 
 def _recorded(
-    folder: str, records_in: Callable[[str], Records], output: Output
-) -> tuple[origins.Origin | None, str, list[str], Software, float | None]:
-    """Look up an outputs folder in the records of its parent folders, which `records_in` reads.
+    named: str, asked: str, records_in: Callable[..., Records], output: Output
+) -> _Result | None:
+    """Look up the folder `named` in the records of its parent folders, which `records_in` reads.
 
-    Return the folder's origin, the path of the patch with its job's uncommitted changes, what had
-    changed since a checkpoint from which the job continued, the software as far as it is known, and
-    the cost of a job that lists providers.
-
-    Warn if its files have changed.  If no record matches, the folder's label is the origin.
+    Warn if its files have changed, or if the path `asked` was not among them.  If no record
+    matches, the folder's label is the origin.  Return None if it has none either.
     """
+    folder = os.path.realpath(named)
     label = origins.read(folder)
-    for home in Path(folder).parents[:3]:  # The deepest is `checkpoints/NODE/TIME-ID`.
-        records = records_in(str(home))
+    for home in map(str, Path(folder).parents[:3]):  # The deepest is `checkpoints/NODE/TIME-ID`.
+        records = records_in(home)
         if held := records.holding_in(folder):
             job = held.job
             if held.condition in {"partial", "edited", "gone"}:
                 change = "edited" if held.condition == "edited" else "removed"
                 output.inform_escaped(f"warning: files in {folder} were {change} after this fetch")
+            if _was_added(asked, held):
+                output.inform_escaped(f"warning: {asked} is not among the recorded files")
             start = next(start for start in records.starts if job.id in start.jobs)
-            found = label if label and not held.is_mislabelled else origin_of(job, start)
-            patch = job.patch and f"{home}/{origins.RESULTS}/{job.patch}"
-            software = read_software([str(home)], job.software) if _is_of_last_try(held) else None
+            software = read_software([home], job.software) if _is_of_last_try(held) else None
             if job.software and _is_of_last_try(held) and not software:
                 file = f"{home}/{origins.SOFTWARE}/{job.software}.json"
                 output.inform_escaped(f"the software is unknown: {file} is missing or damaged")
             has_list = any(g.has_had_list for g in start.record.groups if g.name == job.group)
-            changed = _changed_since_checkpoint(job.made_from)
-            return found, patch, changed, software or Software(), job.cost if has_list else None
-    return label, "", [], Software(), None
+            record = label if label and not held.is_mislabelled else origin_of(job, start)
+            code = saved_code(job, home)
+            if record.commit != code.commit:  # The label is that of an earlier try.
+                code = SavedCode(record.commit)
+            return _Result(
+                named,
+                record,
+                code,
+                _changed_since_checkpoint(job.made_from),
+                software or Software(),
+                job.cost if has_list else None,
+                steps_read(job, start, records_in, home) if _is_of_last_try(held) else None,
+            )
+    if label is None:
+        return None
+    return _Result(named, label, SavedCode(label.commit))
+
+
+def _was_added(path: str, held: Holding) -> bool:
+    """Return whether the record lists all files of the folder, and the file `path` is not one."""
+    job = held.job
+    if job.file_count or not job.listed or held.folder.endswith(f"/{job.checkpoint}"):
+        return False
+    if os.path.islink(path) or not os.path.isfile(path):
+        return False
+    inner = os.path.relpath(os.path.realpath(path), os.path.realpath(held.folder))
+    return all(file.path != inner for file in job.listed)
 
 
 def _is_of_last_try(held: Holding) -> bool:

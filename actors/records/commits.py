@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -15,11 +16,12 @@ from cluster_reconciler.executors.code import fingerprint_in
 from cluster_reconciler.executors.copied_files import (
     MIRRORED_COMMIT,
     MIRRORED_PATCH,
+    MIRRORED_UNTRACKED,
     matcher,
     run_git,
 )
 from cluster_reconciler.executors.named_inputs import above
-from cluster_reconciler.executors.origins import PROJECT_COPY, Commit
+from cluster_reconciler.executors.origins import PROJECT_COPY, Commit, as_text
 from cluster_reconciler.executors.redaction import patches
 from cluster_reconciler.executors.redaction.secret_references import (
     ReferenceUnresolved,
@@ -28,6 +30,9 @@ from cluster_reconciler.executors.redaction.secret_references import (
 from cluster_reconciler.executors.redaction.secret_words import secrets_of
 from cluster_reconciler.executors.synced import write_whole
 from cluster_reconciler.messages import BootSpec
+
+if TYPE_CHECKING:  # A project without a repository does not need it.
+    from cluster_reconciler.actors.records.untracked import UntrackedFiles, UntrackedPaths
 
 PREFIX = "commit."
 GIT_S = 2.0
@@ -42,26 +47,89 @@ _DIFF = (
 PATCHES = "patches"
 PATCH_BYTES_MAX = 2**20
 PATCH_FILES_MAX = 200
+_PATCH = ".patch"
+_UNTRACKED = ".untracked.json"
+_UNTRACKED_PATCH = ".untracked.patch"
+
+
+class KeptChanges(msgspec.Struct, frozen=True):
+    """Names the files with a job's uncommitted code.  The fields are those of `JobRecord`."""
+
+    patch: str = ""
+    untracked: str | None = None
+    untracked_patch: str = ""
 
 
 def note_commit(
     folder: str, snapshot: str, left_out: Sequence[str] = (), boots: Iterable[BootSpec] = ()
 ) -> None:
-    """Save the folder's git commit and uncommitted diff beside its copy `snapshot`, if possible.
+    """Save the folder's git commit and what it lacks beside its copy `snapshot`, if possible.
 
-    The diff omits the paths in `left_out`, and any secrets used by the node settings `boots`.
+    The patches omit the paths in `left_out`, and any secrets used by the node settings `boots`.
     """
     if commit := commit_in(folder):
+        boots = [*boots]
         with suppress(OSError, ReferenceUnresolved):  # Unknown secrets could not be left out.
-            _patch_of(snapshot).unlink(missing_ok=True)
+            for suffix in _PATCH, _UNTRACKED, _UNTRACKED_PATCH:
+                _file_of(snapshot, suffix).unlink(missing_ok=True)
             _file_of(snapshot).write_bytes(msgspec.json.encode(commit))
             if patch := patch_in(folder, commit, left_out, _secrets(boots)):
-                write_whole(_patch_of(snapshot), patch)
+                write_whole(_file_of(snapshot, _PATCH), patch)
+            _note_untracked(folder, snapshot, _secrets(boots))
+
+
+def _note_untracked(folder: str, snapshot: str, secrets: Iterable[str]) -> None:
+    """Save the names of the snapshot's untracked files, and their patch.  Raises OSError."""
+    from cluster_reconciler.actors.records.untracked import untracked_in  # noqa: PLC0415
+
+    if (paths := _untracked_paths(folder)) is None:
+        return
+    files, patch = untracked_in(snapshot, paths, secrets, PATCH_BYTES_MAX)
+    if patch:
+        write_whole(_file_of(snapshot, _UNTRACKED_PATCH), patch)
+    names = msgspec.json.encode(as_text(msgspec.to_builtins(files))) if files.count else b""
+    write_whole(_file_of(snapshot, _UNTRACKED), names)
+
+
+def _untracked_paths(folder: str) -> "UntrackedPaths | None":
+    """Return what Git does not track in the folder, even if it ignores that, or None if unknown."""
+    from cluster_reconciler.actors.records.untracked import UntrackedPaths  # noqa: PLC0415
+
+    with suppress(OSError, subprocess.SubprocessError):
+        if Path(folder, MIRRORED_COMMIT).exists():
+            listing = Path(folder, MIRRORED_UNTRACKED).read_bytes()
+        else:
+            prefix = _git(folder, "rev-parse", "--show-prefix").removesuffix(b"\n")
+            # With --directory, git does not enter a folder of data or a virtual environment.
+            listing = prefix + b"\0" + _git(folder, "ls-files", "-z", "--others", "--directory")
+        if fields := os.fsdecode(listing).split("\0")[:-1]:
+            return UntrackedPaths(fields[0], frozenset(map(os.path.normpath, fields[1:])))
+    return None
+
+
+def untracked_note(folder: str, mirrored: Iterable[str]) -> bytes:
+    """Return the content of `MIRRORED_UNTRACKED` for a mirror that has these paths of `folder`."""
+    untracked = _untracked_paths(folder)
+    if untracked is None:
+        return b""
+    paths = sorted(untracked.paths.intersection([".", *mirrored]))
+    return os.fsencode("".join(f"{field}\0" for field in (untracked.prefix, *paths)))
 
 
 def _secrets(boots: Iterable[BootSpec]) -> Iterator[str]:
     for boot in boots:
         yield from secrets_of(boot, resolve_env(boot.env, boot.env_file))
+
+
+def keep_changes(snapshot: str, results: str) -> KeptChanges:
+    """Copy what was saved about a snapshot's uncommitted code into the folder `results`."""
+    patch = keep_patch(snapshot, results)
+    with suppress(OSError, ValueError):
+        untracked_patch = ""
+        if _file_of(snapshot, _UNTRACKED_PATCH).exists():
+            untracked_patch = _keep(snapshot, _UNTRACKED_PATCH, results)
+        return KeptChanges(patch, _keep(snapshot, _UNTRACKED, results), untracked_patch)
+    return KeptChanges(patch)
 
 
 def keep_patch(snapshot: str, results: str) -> str:
@@ -70,12 +138,31 @@ def keep_patch(snapshot: str, results: str) -> str:
     Return the copy's path relative to `results`, or "" if there is no diff or copying fails.
     """
     with suppress(OSError, ValueError):
-        patch = _patch_of(snapshot).read_bytes()
-        name = f"{PATCHES}/{sha256(patch).hexdigest()[:16]}.patch"
-        if not os.path.exists(f"{results}/{name}"):
-            write_whole(f"{results}/{name}", patch)
-        return name
+        return _keep(snapshot, _PATCH, results)
     return ""
+
+
+def _keep(snapshot: str, suffix: str, results: str) -> str:
+    """Copy a file from beside the snapshot, and return its name, or "" if it is empty."""
+    content = _file_of(snapshot, suffix).read_bytes()
+    if not content:
+        return ""
+    name = f"{PATCHES}/{sha256(content).hexdigest()[:16]}{suffix}"
+    if not os.path.exists(f"{results}/{name}"):
+        write_whole(f"{results}/{name}", content)
+    return name
+
+
+def read_untracked(name: str | None, results: str) -> "UntrackedFiles | None":
+    """Return the list that a record's `untracked` names, or None if it is unknown or damaged."""
+    from cluster_reconciler.actors.records.untracked import UntrackedFiles  # noqa: PLC0415
+
+    if name == "":
+        return UntrackedFiles(0, {})
+    with suppress(OSError, ValueError):
+        if name and (file := Path(results, name)).is_file():
+            return msgspec.json.decode(file.read_bytes(), type=UntrackedFiles)
+    return None
 
 
 def patch_in(
@@ -156,9 +243,5 @@ def commit_of(snapshot: str) -> Commit | None:
     return None
 
 
-def _patch_of(snapshot: str) -> Path:
-    return Path(f"{_file_of(snapshot)}.patch")
-
-
-def _file_of(snapshot: str) -> Path:
-    return Path(snapshot).with_name(PREFIX + fingerprint_in(snapshot))
+def _file_of(snapshot: str, suffix: str = "") -> Path:
+    return Path(snapshot).with_name(PREFIX + fingerprint_in(snapshot) + suffix)

@@ -269,7 +269,8 @@ def decoded(content: bytes) -> StartRecord | JobRecord:
 
 def _checked_job(job: JobRecord) -> JobRecord:
     _check_times(job.began_at, job.ended_at, job.fetched_at, job.checkpoint_at)
-    if not (is_inside(job.outputs) and is_inside(job.checkpoint) and is_inside(job.patch)):
+    paths = job.outputs, job.checkpoint, job.patch, job.untracked or "", job.untracked_patch
+    if not all(map(is_inside, filter(None, paths))):
         raise BadRecordLine
     for copy in job.copies:
         _check_times(copy.at)

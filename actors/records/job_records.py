@@ -9,6 +9,7 @@ from itertools import chain
 
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.records.commits import KeptChanges
 from cluster_reconciler.actors.records.details import with_folder, with_origin, without_texts
 from cluster_reconciler.actors.records.format import StartRecord, is_inside
 from cluster_reconciler.actors.records.groups import portable_digest
@@ -48,6 +49,7 @@ from cluster_reconciler.messages.records import (
 
 Describe = Callable[[ManagedNode, Life, frozenset[str], str], origins.Origin]
 _FINAL = ("succeeded", "failed", "skipped")
+_NO_CHANGES = KeptChanges()
 
 
 class JobRecords:
@@ -109,12 +111,16 @@ class JobRecords:
         }
 
     def started(
-        self, node: ManagedNode, given: Fingerprints, patch: str = "", absent_summary: str = ""
+        self,
+        node: ManagedNode,
+        given: Fingerprints,
+        changes: KeptChanges = _NO_CHANGES,
+        absent_summary: str = "",
     ) -> None:
         """Record that the node's command is about to start.
 
-        `given` has the hashes of its code and data.  `patch` is the path of the saved diff of
-        uncommitted changes.  `absent_summary` is its `summary`, if its `workdir` lacks that.
+        `given` has the hashes of its code and data.  `changes` names the files with its
+        uncommitted code.  `absent_summary` is its `summary`, if its `workdir` lacks that.
         """
         life = life_of(node)
         before = self.latest.get(_task_of(node))
@@ -132,7 +138,12 @@ class JobRecords:
             after=self._steps_on_machine(node, before),
             checkpoint=_continued_from(before, node, life),
         )
-        job = replace(self._new(node, life, made_from), patch=patch)
+        job = replace(
+            self._new(node, life, made_from),
+            patch=changes.patch,
+            untracked=changes.untracked,
+            untracked_patch=changes.untracked_patch,
+        )
         if not made_from.checkpoint:  # Otherwise the file may be put back with the checkpoint.
             job = replace(job, absent_summary=absent_summary)
         self._update(job, node, account_of(node, None), is_over=False)

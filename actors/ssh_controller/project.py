@@ -19,7 +19,7 @@ from msgspec import Struct
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.controlled import Controlled, controlled_runs
 from cluster_reconciler.actors.control.run_dir.projects import full_name
-from cluster_reconciler.actors.records.commits import commit_in, patch_in
+from cluster_reconciler.actors.records.commits import commit_in, patch_in, untracked_note
 from cluster_reconciler.actors.shapes.checks.controller import (
     paths_of_controller,
     texts_in,
@@ -114,9 +114,9 @@ def _add_what_git_knows(
 ) -> None:
     """Add Git metadata for the folder `top` to the upload that `lister` collects.
 
-    The metadata is the commit, the uncommitted changes outside `no_code`, and the list of source
-    files `paths`.  That list makes the remote host keep tracked files that match `.gitignore`.
-    Temporary files go in `scratch`.
+    The metadata is the commit, the uncommitted changes outside `no_code`, the list of source files
+    `paths`, and which of them are untracked.  That list makes the remote host keep tracked files
+    that match `.gitignore`.  Temporary files go in `scratch`.
     """
     name = os.path.basename(top)
     lister.tree.entries.append(Entry(f"{name}/.git", stat.S_IFDIR | 0o700))
@@ -125,6 +125,7 @@ def _add_what_git_knows(
         notes[copied_files.MIRRORED_COMMIT] = msgspec.json.encode(commit)
         if commit.is_dirty:
             notes[copied_files.MIRRORED_PATCH] = patch_in(top, commit, no_code)
+        notes[copied_files.MIRRORED_UNTRACKED] = untracked_note(top, paths)
     for path, content in notes.items():
         _add_note(lister, f"{name}/{path}", content, scratch)
 

@@ -139,6 +139,7 @@ def _imported(folder: RunFolder, start: StartRecord, status: RunStatus) -> Start
             if known.outcome != "started":
                 continue
             job = replace(job, id=known.id, made_from=known.made_from, patch=known.patch)
+            job = replace(job, untracked=known.untracked, untracked_patch=known.untracked_patch)
         latest[job.task] = job
         new.append((job, os.path.dirname(original_outputs_folder(view)) if job.outputs else ""))
     # The archive does not say which groups a job came after, so all others are described.

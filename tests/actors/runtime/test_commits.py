@@ -8,12 +8,16 @@ import pytest
 from cluster_reconciler.actors.records.commits import (
     PATCH_BYTES_MAX,
     commit_of,
+    keep_changes,
     keep_patch,
     note_commit,
+    read_untracked,
 )
 from cluster_reconciler.actors.ssh_controller.project import Controlled, Project
+from cluster_reconciler.executors import code
 from cluster_reconciler.executors.origins import Commit
 from cluster_reconciler.messages import BootSpec
+from tests.kits.file_trees import write
 from tests.kits.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.process
@@ -133,3 +137,119 @@ def test_a_project_uploaded_to_a_controller_gives_the_same_patch_of_uncommitted_
         os.link(tree.sources[entry.key].path, tmp_path / "mirror" / entry.path)
 
     assert kept_patch(tmp_path, tmp_path / "mirror/code").samefile(kept_patch(tmp_path, folder))
+
+
+def kept_untracked(tmp_path, folder, boots=()):
+    """Take a snapshot, and return the list and the patch of its untracked files."""
+    snapshot = code.snapshot(folder, tmp_path / "snapshots")
+    note_commit(str(folder), snapshot, (), boots)
+    kept = keep_changes(snapshot, results := str(tmp_path / "results"))
+    patch = tmp_path / "results" / kept.untracked_patch if kept.untracked_patch else None
+    return read_untracked(kept.untracked, results), patch
+
+
+def test_the_second_patch_restores_untracked_source_files_byte_for_byte_in_a_fresh_clone(tmp_path):
+    repository(top := tmp_path / "code")
+    write(top, {"my app/main.py": "import util\n"})
+    git(top, "add", ".")
+    git(top, "commit", "-qm", "second")
+    sources = {
+        "pkg/__init__.py": b"",
+        "pkg/deep/__init__.py": b"",
+        "util.py": b"a = 1\n\n\ndiff --git a b\nno_newline = 1",
+        'naïve "b/x" [1].py': "é = 1\n".encode(),
+        "dos.R": b"a\r\nb\rc\r\n",
+        "blank.py": b"\n",
+        "latin.c": b"// caf\xe9\n",
+        "go.sh": b"true\n",
+    }
+    for name, content in sources.items():
+        (file := top / "my app" / name).parent.mkdir(parents=True, exist_ok=True)
+        file.write_bytes(content)
+    (top / "my app/go.sh").chmod(0o755)
+    os.link(top / "my app/util.py", top / "my app/z.py")
+    sources["z.py"] = sources["util.py"]
+    index = (top / ".git/index").read_bytes()
+
+    files, patch = kept_untracked(tmp_path, top / "my app")
+    git(tmp_path, "clone", "-q", top, clone := tmp_path / "clone")
+    git(clone, "apply", patch)
+
+    assert files.files == {f"my app/{name}": "" for name in sources}
+    assert {name: (clone / "my app" / name).read_bytes() for name in sources} == sources
+    assert os.access(clone / "my app/go.sh", os.X_OK)
+    assert (top / ".git/index").read_bytes() == index
+
+
+def test_untracked_data_configuration_and_secrets_are_named_but_in_no_patch(tmp_path, monkeypatch):
+    monkeypatch.setenv("WORD", "swordfish")
+    repository(top := tmp_path / "code")
+    write(top, {".gitignore": "ignored.py\n", "ignored.py": "a\n", "staged.py": "a\n"})
+    git(top, "add", ".")
+    others = {"rows.csv": "1", "conf.yaml": "a: 1", "login.py": "a = 'swordfish'", "film.ts": "\0"}
+    others |= {"key.py": 'password = "hunter22"', "large.py": "x\n" * PATCH_BYTES_MAX}
+    write(top, others | {"util.py": "a\n"})
+    (top / "link.py").symlink_to("util.py")
+
+    files, patch = kept_untracked(tmp_path, top, [BootSpec(env={"A": "env:WORD"})])
+
+    assert files.files == {
+        "util.py": "",
+        "rows.csv": "no source file",
+        "conf.yaml": "no source file",
+        "login.py": "may hold a secret",
+        "key.py": "may hold a secret",
+        "film.ts": "binary",
+        "large.py": "too large",
+        "link.py": "a link",
+    }
+    assert git(top, "apply", "--numstat", patch) == "1\t0\tutil.py"
+
+
+def test_many_untracked_files_are_counted_and_do_not_crowd_out_a_module(tmp_path):
+    repository(top := tmp_path / "code")
+    many = {f"a/{n}{suffix}": "" for n in range(300) for suffix in (".csv", ".py")}
+    write(top, many | {"util.py": "a\n"})
+
+    files, patch = kept_untracked(tmp_path, top)
+
+    assert (files.count, len(files.files), files.files["util.py"]) == (601, 200, "")
+    assert "util.py" in patch.read_text()
+
+
+def test_a_folder_that_is_untracked_as_a_whole_is_saved_until_it_is_committed(tmp_path):
+    repository(top := tmp_path / "code")
+    write(top, {"new/pkg/util.py": "a\n"})
+    assert kept_untracked(tmp_path, top / "new")[0].files == {"new/pkg/util.py": ""}
+
+    git(top, "add", ".")
+    git(top, "commit", "-qm", "second")
+
+    files, patch = kept_untracked(tmp_path, top / "new")
+    assert (files.count, patch) == (0, None)
+
+
+def test_the_files_of_a_submodule_are_not_taken_for_untracked(tmp_path):
+    repository(top := tmp_path / "code")
+    repository(top / "library")
+    git(top, "-c", "advice.addEmbeddedRepo=false", "add", "library")
+
+    assert kept_untracked(tmp_path, top)[0].count == 0
+
+
+def test_a_project_uploaded_to_a_controller_gives_the_same_untracked_files(tmp_path):
+    repository(top := tmp_path / "code")
+    write(top, {"app/main.py": "a\n", "app/.gitignore": "private.py\n"})
+    git(top, "add", ".")
+    write(top, {"app/pkg/util.py": "b\n", "app/rows.csv": "1", "app/private.py": "c\n"})
+    project = Project(Controlled("lab"), frozenset([f"{top}/app"]), frozenset(), frozenset())
+
+    [(_, tree)] = project.trees(str(tmp_path))
+    for entry in (entry for entry in tree.entries if entry.key):
+        (target := tmp_path / "mirror" / entry.path).parent.mkdir(parents=True, exist_ok=True)
+        os.link(tree.sources[entry.key].path, target)
+
+    files, patch = kept_untracked(tmp_path, tmp_path / "mirror/app")
+    assert files.files == {"app/pkg/util.py": "", "app/rows.csv": "no source file"}
+    assert (files, patch) == kept_untracked(tmp_path, top / "app")
+    assert b"private" not in (tmp_path / "mirror/app/.git/mirrored-untracked").read_bytes()
