@@ -12,7 +12,7 @@ from cluster_reconciler.actors.shapes.checks.notify import judge_notify
 from cluster_reconciler.actors.shapes.checks.ready import judge_readiness
 from cluster_reconciler.actors.shapes.checks.shell import judge_shell
 from cluster_reconciler.actors.shapes.checks.values import Checked
-from cluster_reconciler.actors.shapes.faults import Unresolved
+from cluster_reconciler.actors.shapes.faults import Unresolved, format_path
 from cluster_reconciler.actors.shapes.schema import keys
 from cluster_reconciler.actors.shapes.schema.group_keys import GROUP_KEYS, SHORT_FORMS
 from cluster_reconciler.actors.shapes.schema.group_spec import EMPTY, long_form
@@ -99,8 +99,12 @@ def _advise_on_commands(document: Document, checked: Checked) -> None:
     )
 
     for path, group in checked.groups.items():
-        hidden_failures.judge_hidden_failures(document, path, group)
         matrix_command.judge_matrix_command(document, path, group)
+        if group.matrix and not (document.faults or _has_advice_on_command(document, path)):
+            from cluster_reconciler.actors.shapes.checks import unused_settings  # noqa: PLC0415  # slow
+
+            unused_settings.judge_unused_settings(document, checked, path)
+        hidden_failures.judge_hidden_failures(document, path, group)
         launchers.judge_launcher(document, path, group)
         has_environment = group.of_lifecycle("requirements") or group.of_lifecycle("install")
         if has_environment and not document.faults:
@@ -108,6 +112,11 @@ def _advise_on_commands(document: Document, checked: Checked) -> None:
 
             other_software.judge_other_software(document, checked, path)
     imports.judge_imports(document, checked)
+
+
+def _has_advice_on_command(document: Document, path: Path) -> bool:
+    """Return whether the command has a notice so far, as for a setting's misspelt name."""
+    return any(caution.path == format_path((*path, "command")) for caution in document.cautions)
 
 
 def _judge_short_forms(document: Document, path: Path, group: GroupTable) -> None:

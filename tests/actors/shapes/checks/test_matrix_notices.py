@@ -126,3 +126,69 @@ def test_a_link_to_a_folder_gets_a_notice_if_its_files_get_no_task(pattern, targ
     found = notices(f"matrix.f.files = '{pattern}'")
 
     assert ['the files in "texts/link"' in notice for notice in found] == [True] * is_told
+
+
+SEEDS = "copy = '.'\nmatrix = { lr = [1, 2], seed = [1, 2] }"
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        SEEDS,
+        "matrix = [{ lr = 1, seed = 1 }, { lr = 2, seed = 2 }]",
+        "matrix = [{ lr = 1 }, { lr = 1, seed = 2 }]",
+        "matrix = 'rows.csv'",
+    ],
+)
+def test_a_setting_that_the_command_leaves_out_gets_a_notice(keys):
+    Path("rows.csv").write_text("lr,seed\n1,1\n1,2\n")
+    Path("train.py").write_text("parser.add_argument('--seed')\nenv.seed(seed=args.seed)\n")
+
+    [notice] = notices(keys, "python train.py --lr $lr")
+
+    assert "uses $lr but not $seed" in notice
+    assert "unless your program reads its environment" in notice
+
+
+@pytest.mark.parametrize(
+    ("keys", "command"),
+    [
+        (SEEDS, "train"),
+        (SEEDS, "train $lr ${seed}"),
+        (SEEDS, "train $lr $((seed + 1))"),
+        (f"{SEEDS}\nsetup = 'split $seed'", "train $lr"),
+        (f"{SEEDS}\noutputs = ['runs/$seed']", "train $lr"),
+        (f"{SEEDS}\nenv.OPTIONS = '--seed $seed'", "train $lr"),
+        ("matrix = { lr = [1, 2], data = 'c4' }", "train $lr"),
+        ("matrix = { lr = [1, 2], OMP_NUM_THREADS = [1, 2] }", "train $lr"),
+        ("matrix = { lr = [1, 2], part = { files = '*.csv' } }", "train $lr *.csv"),
+        ("matrix = 'rows.csv'", "train $lr"),
+    ],
+)
+def test_a_setting_that_has_another_use_gets_no_notice(keys, command):
+    Path("rows.csv").write_text("lr,remark\n1,slow\n2,fast\n")
+    Path("more.csv").touch()
+
+    assert notices(keys, command) == []
+
+
+@pytest.mark.parametrize(
+    ("command", "file", "text"),
+    [
+        ("python train.py $lr", "train.py", 'os.environ["seed"]'),
+        ("python -m lab.train $lr", "lab/train.py", "os.environ.get('seed', 0)"),
+        ("./job.sh $lr", "job.sh", 'train --seed "$seed"'),
+        ("Rscript fit.R $lr", "fit.R", 'Sys.getenv("seed")'),
+    ],
+)
+def test_a_setting_that_the_commands_script_reads_gets_no_notice(command, file, text):
+    Path("code/lab").mkdir(parents=True)
+    Path("code", file).write_text(text)
+
+    assert notices(SEEDS.replace("'.'", "'code'"), command) == []
+
+
+def test_a_misspelt_setting_is_not_also_reported_as_left_out():
+    [notice] = notices(SEEDS, "train $lr $sead")
+
+    assert "correct the name" in notice
