@@ -293,6 +293,32 @@ def command_and_output(details: str, cause: str = "") -> tuple[str, list[str]]:
     return command.removesuffix("; it printed nothing"), lines
 
 
+class Frame(NamedTuple):
+    """The place at which a Python program has raised an exception."""
+
+    file: str
+    position: str
+    """The line and the function, such as `line 2, in step`."""
+    source: str
+
+
+_FRAME = (
+    r'(?:^| \| ) +File "((?:(?! \| ).)*)", (line \d+(?:, in \S+)?)'
+    r'(?: \|  +(?! |File ")((?:(?! \|  +File ").)*?))??(?: \|  [ ~^]*)?'
+    r" \| ((?:[\w<>]+\.)*_?[A-Z]\w*)(?:: |$| \| )"
+)
+"""Matches a traceback's last frame and the exception's name, in lines that ` | ` has joined."""
+
+
+def last_frame(details: str, cause: str) -> Frame | None:
+    """Return where the exception that `cause` quotes was raised, if the last output shows that."""
+    output = re.sub(r"\[rank\d+\]: ", "", details.partition(_OUTPUT)[2])  # PyTorch adds these.
+    for file, position, source, exception in reversed(re.findall(_FRAME, output)):
+        if exception[:30] in cause:  # A long cause lacks its middle.
+            return Frame(file, position, source)
+    return None
+
+
 _OWN_NOTE = re.compile(
     r"\[(keeper\] \d+ bytes are |cluster-reconciler\] |\d+ lines are not shown; "
     r"|lines that were not kept: |output that was not kept: "

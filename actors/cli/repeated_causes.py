@@ -1,7 +1,7 @@
 """Quotes each cause of a failure once, so that a different cause stands out in a sweep."""
 
-from cluster_reconciler.executors.node.reasons import NOT_BUILT
 from cluster_reconciler.executors.patterns import lazy_pattern
+from cluster_reconciler.messages.uncoded import Frame
 
 _EXIT = lazy_pattern(
     r"(exited with code [1-9]\d*: )(.{30,}?)((?: \(on [^()]*\))?(?: \(restart \d+ in [^()]*\))?)$"
@@ -24,6 +24,18 @@ class RepeatedCauses:
     def __init__(self) -> None:
         self._printed: dict[str, tuple[str, str, int]] = {}
         self._first_with: dict[tuple[str, str], str] = {}
+        self._frames: set[Frame] = set()
+
+    def is_new(self, frame: Frame) -> bool:
+        """Return whether no earlier failure was raised at this place, and remember it."""
+        # Each node has its copy of the code in another folder.
+        place = frame._replace(file=frame.file.rpartition("/")[2])
+        if place in self._frames:
+            return False
+        if len(self._frames) >= REMEMBERED_MAX:
+            self._frames.clear()
+        self._frames.add(place)
+        return True
 
     def is_shared(self, text: str, node: str, group: str) -> bool:
         """Return whether another node of the group has exited with the cause that `text` quotes."""
@@ -37,16 +49,16 @@ class RepeatedCauses:
     def shortened(self, text: str, node: str, when: str = "") -> str:
         """Return `text`, with a cause that was printed before replaced by a reference.
 
-        Later lines of other nodes refer to this line by `node` and `when`, such as " at 12:00:00".
+        Later lines refer to this line by `node` and `when`, such as " at 12:00:00".
         """
         match = _EXIT.search(text)
         if match is None:
             return text
         first, time, left = self._printed.get(match[2], ("", "", 0))
-        # An installer's error is long, and the same in each try.
-        if left and (first != node or NOT_BUILT in text[: match.start()]):
+        if left:
             self._printed[match[2]] = first, time, left - 1
-            return f"{text[: match.start(2)]}same as {first}{time}{match[3]}"
+            earlier = "its try" if first == node else first
+            return f"{text[: match.start(2)]}same as {earlier}{time}{match[3]}"
         if len(self._printed) >= REMEMBERED_MAX:
             self._printed.clear()
         self._printed[match[2]] = node, when, REFERENCES_MAX

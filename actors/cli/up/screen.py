@@ -5,6 +5,7 @@ events go to stdout, and a terminal shows a live table of the nodes below them.
 """
 
 import re
+import shlex
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -52,7 +53,7 @@ from cluster_reconciler.executors.providers.process.leases import SLUG_MAX
 from cluster_reconciler.messages import Step
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.conflicts import lifecycle_of
-from cluster_reconciler.messages.uncoded import is_own_note
+from cluster_reconciler.messages.uncoded import is_own_note, last_frame
 
 if TYPE_CHECKING:
     from cluster_reconciler.actors.cli.up.live_view import LiveView
@@ -131,7 +132,9 @@ class UpScreen(RunListener):
         """The sweeps without `max_failures`, until a line has named that key."""
         self._view: LiveView | None = None
         self._status: Callable[..., ClusterStatus] | None = None
-        self._hint: Callable[[str], str] = "`{}`".format
+        self._hint: Callable[..., str] = _plain_hint
+        self._has_logs = True
+        """Whether the run has a folder, which the `logs` subcommand reads."""
         self._has_shown_log_hint = self._is_command  # `run` shows the output anyway.
         self._has_shown_abandon_hint = False
         self._has_provider_list = False
@@ -151,7 +154,7 @@ class UpScreen(RunListener):
         before.end(1.0)
 
     def follow(
-        self, cluster: RunningCluster, folder: RunFolder | None, hint: Callable[[str], str]
+        self, cluster: RunningCluster, folder: RunFolder | None, hint: Callable[..., str]
     ) -> None:
         """Begin to show a continuously updated table of the nodes, if stdout is a terminal and the
         options allow it.
@@ -160,6 +163,7 @@ class UpScreen(RunListener):
         to suggest in messages.  Call this once, on the main thread, before the first cluster event.
         """
         self._status, self._hint = cluster.status, hint
+        self._has_logs = folder is not None
         options, output = self._options, self._output
         if options.json or options.quiet or self._is_command or not output.stdout_is_terminal:
             return
@@ -186,14 +190,41 @@ class UpScreen(RunListener):
         download of outputs, say how to give them up.
         """
         self._print_event(event)
-        if event.kind is EventKind.FAILED and self._status and not self._has_shown_log_hint:
+        if event.kind is EventKind.FAILED and not self._has_shown_log_hint:
             self._has_shown_log_hint = True
-            with suppress(ClusterError):  # The remaining events must still be printed.
-                self._print_kept_logs(str(event.node), self._status())
+            self._point_to_output(event)
         if event.step is Step.FETCH_FAILED and not self._has_shown_abandon_hint:
             self._has_shown_abandon_hint = True
             abandon = self._hint("down --abandon-outputs")
             self.warn(f"it is tried again while its machine lasts; {abandon} gives the outputs up")
+
+    def _point_to_output(self, event: ClusterEvent) -> None:
+        if event.details and self._has_logs:
+            self.inform(self._logs_hint(event))
+        if self._status:
+            with suppress(ClusterError):  # The remaining events must still be printed.
+                self._print_kept_logs(str(event.node), self._status())
+
+    def _logs_hint(self, event: ClusterEvent) -> str:
+        logs = self._hint("logs", str(event.node))
+        return printable(f"{logs} shows its output, and with --all that of each try")
+
+    def _traceback_end(self, event: ClusterEvent) -> list[str]:
+        """Return the lines that show where a failure was raised, the first time for each place."""
+        if event.kind is not EventKind.FAILED or self._options.verbose:
+            return []
+        if self._is_command or self.shows(EventKind.OUTPUT):  # The whole traceback is on screen.
+            return []
+        frame = last_frame(event.details, event.cause)
+        if frame is None or not self._causes.is_new(frame):
+            return []
+        lines = [f'File "{frame.file}", {frame.position}']
+        if frame.source:
+            lines.append(f"  {frame.source}")
+        if self._has_logs:
+            self._has_shown_log_hint = True
+            lines.append(self._logs_hint(event))
+        return [printable(f"    {line}") for line in lines]
 
     def _print_kept_logs(self, name: str, status: ClusterStatus) -> None:
         # In a folder's name, other characters are replaced and long names are cut.
@@ -229,7 +260,7 @@ class UpScreen(RunListener):
                 when = f" at {event.at.astimezone():%H:%M:%S}"
                 advice = self._advice_on_repeat(event)
                 text = self._causes.shortened(text, printable(str(event.node)), when) + advice
-            text = fitted(text, stream)
+            text = "\n".join([fitted(text, stream), *self._traceback_end(event)])
         writer.write(text, is_bulk=is_bulk)
 
     def _advice_on_repeat(self, event: ClusterEvent) -> str:
@@ -402,6 +433,10 @@ def print_results(status: RunStatus, reporter: RunReporter, screen: UpScreen, re
     elif why := why_unsuccessful(status):
         reporter.failed(printable(why))
         screen.warn(printable(rerun_hint(status, rerun, with_stale=screen.repeats_stale)))
+
+
+def _plain_hint(verb: str, *words: str) -> str:
+    return f"`{shlex.join([*verb.split(), *words])}`"
 
 
 def _missing_event(lines: int) -> str:
