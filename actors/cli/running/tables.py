@@ -544,9 +544,14 @@ def _idle_lines(nodes: Sequence[NodeView]) -> Iterator[str]:
     prices = [node.price for node in idle if node.price is not None]
     cost = f" ({dollars(sum(prices))} per hour)" if prices else ""
     name, them = (idle[0].node, "it") if len(idle) == 1 else ("NODE", "them")
+    if all(node.is_job for node in idle):  # The run would wait for a job that is only stopped.
+        remedy = f"end {them} with `cancel {name}`"
+    elif any(node.is_job for node in idle):
+        remedy = "end a job with `cancel NODE`, and free another node with `stop NODE`"
+    else:
+        remedy = f"free {them} with `stop {name}`"
     yield printable(
-        f"idle: {listed([node.node for node in idle])}{cost}; "
-        f"check `logs {name}`, or free {them} with `stop {name}`"
+        f"idle: {listed([node.node for node in idle])}{cost}; check `logs {name}`, or {remedy}"
     )
 
 

@@ -116,7 +116,8 @@ class Alerts:
         if idle := [node for node in status.nodes if node.is_idle]:
             head = f"{_names(idle)} {'is' if len(idle) == 1 else 'are'} idle{_price(idle)}"
             head += _silence(idle)
-            advice = "`logs` shows the last output, and `down` ends the run"
+            cancel = " `cancel` ends a job," if any(node.is_job for node in idle) else ""
+            advice = f"`logs` shows the last output,{cancel} and `down` ends the run"
             yield _about("idle", idle, head, advice)
         paid = (node for node in status.nodes if node.price)
         if stuck := [node for node in paid if self._removals[node.node] >= REMOVAL_FAILURES]:

@@ -30,6 +30,7 @@ def _by_word(words_of: dict[str, str]) -> dict[str, str]:
 
 
 _PROVIDER_HINT = "machines come from a table [providers.NAME], which a group names in provider"
+_READY_HINT = "if it says when a node is ready, move it to [groups.NAME.ready]"
 
 _TABLES = _by_word({
     "env": "environment variables envs env_vars",
@@ -69,7 +70,8 @@ _NAMES = _TABLES | _by_word({
              "init_commands before_script ExecStartPre",
     "restart": "restart_policy restartPolicy autorestart Restart",
     "retries": "max_retries max_restarts startretries backoffLimit",
-    "time_limit": "max_duration activeDeadlineSeconds walltime RuntimeMaxSec",
+    "time_limit": "max_duration activeDeadlineSeconds walltime RuntimeMaxSec max_time "
+                  "max_runtime job_timeout task_timeout deadline",
     "parallel": "parallelism max_parallel max-parallel concurrency",
     "together": "gang gang_scheduling",
     "after": "needs dependency dependencies",
@@ -173,7 +175,7 @@ def report_unknown(
 ) -> str | None:
     """Report an unknown key, and return the key that was probably meant, if any."""
     name, expected = str(path[-1]), "a known key"
-    near, hint = _meaning(name, table[name], wanted, keys)
+    near, hint = _meaning(name, table, wanted, keys)
     if near == "group_id" and near in table and isinstance(path[-2], str):
         near, hint = None, "a group is named by its table; a run's name goes at the top of the file"
     elif near in table:
@@ -212,15 +214,22 @@ def misplaced(name: str) -> str | None:
     return f"move it to [providers.{table}]" if owners else None
 
 
-def _meaning(name: str, value: object, wanted: type, keys: Keys) -> tuple[str | None, str | None]:
+def _meaning(
+    name: str, table: Mapping[str, object], wanted: type, keys: Keys
+) -> tuple[str | None, str | None]:
     """Guess what the user meant by the unknown key `name` in a shape file.
 
     Return `(suggested_key, None)` or `(None, hint)`, or `(None, None)` if there is no guess.
     """
-    if meaning := _by_value(name, value, wanted):
+    if meaning := _by_value(name, table[name], wanted):
         return meaning
+    if name == "timeout" and "time_limit" in keys:
+        is_job = table.get("restart") in ("on-failure", "never") or "matrix" in table
+        if is_job and "ready" not in table:
+            return "time_limit", None
+        return None, f"to limit how long the command runs, write time_limit; {_READY_HINT}"
     if "ready" in keys and name in keys_of(ReadyCheck) and name != "command":
-        return None, "if it says when a node is ready, move it to [groups.NAME.ready]"
+        return None, _READY_HINT
     word = _NAMES_IN.get(wanted, {}).get(name) or _NAMES.get(name, name)
     long = GROUP_KEYS[word].destination[-1] if word in GROUP_KEYS else word
     if near := next((candidate for candidate in (word, long) if candidate in keys), None):

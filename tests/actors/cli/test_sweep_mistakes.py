@@ -99,9 +99,32 @@ def test_the_same_cause_on_another_host_is_not_quoted_again():
     assert line == "exited with code 1: same as t-0 (on gpu2) (restart 1 in 2 s)"
 
 
-def test_a_cause_never_refers_to_its_own_node():
+def test_a_cause_that_a_node_repeats_refers_to_its_earlier_try():
     causes, failure = RepeatedCauses(), f"exited with code 1: {ERROR}"
 
     lines = [causes.shortened(failure, node, " at noon") for node in ("t-0", "t-0", "t-1")]
 
-    assert lines == [failure, failure, "exited with code 1: same as t-0 at noon"]
+    assert lines == [
+        failure,
+        "exited with code 1: same as its try at noon",
+        "exited with code 1: same as t-0 at noon",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("keys", "is_told"),
+    [
+        ('outputs = ["model.pt"]', True),
+        ('checkpoints = ["ckpt"]', True),
+        ('outputs = ["model.pt"]\ntogether = true\ncount = 2', True),
+        ('outputs = ["model.pt"]\nrestart = "always"', False),
+        ('outputs = ["model.pt"]\nrestart = "never"', False),
+        ('outputs = ["model.pt"]\nmatrix.lr = [1, 2]', False),
+        ('outputs = ["db"]\nready.port = 80', False),
+        ("outputs = []", False),
+    ],
+)
+def test_outputs_of_a_group_that_is_a_service_only_by_default_get_a_notice(user, keys, is_told):
+    (user.folder / "cluster.toml").write_text(f'[groups.t]\ncommand = "train"\n{keys}')
+
+    assert ("starts again whenever it ends" in user("validate --strict")) == is_told

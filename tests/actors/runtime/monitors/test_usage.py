@@ -286,6 +286,26 @@ def test_polling_of_resource_usage_slows_down_to_limit_its_own_cpu_load(meter, m
     assert meter.calls * 0.25 <= 1000 * usage.SHARE
 
 
+@pytest.mark.parametrize(
+    ("are_jobs", "advice"),
+    [
+        ([True], "or end it with `cancel g-0`"),
+        ([True, True], "or end them with `cancel NODE`"),
+        ([True, False], "end a job with `cancel NODE`, and free another node with `stop NODE`"),
+    ],
+)
+def test_the_advice_for_an_idle_job_is_cancel(meter, are_jobs, advice):
+    meter.cores, meter.gpus = 0.02, (IDLE_GPU,)
+    meter.run(760)
+    idle = _view(meter.node(price=0.4))
+    nodes = [replace(idle, node=f"g-{n}", is_job=is_job) for n, is_job in enumerate(are_jobs)]
+    run = RunInfo("train", "train", "", "running", 1, wanted=2, running=2)
+
+    lines = status_lines(RunStatus(run, idle.started_at, nodes=tuple(nodes)))
+
+    assert advice in "\n".join(lines)
+
+
 def test_the_status_says_what_an_idle_node_costs_and_what_to_do(meter):
     meter.cores, meter.gpus = 0.02, (IDLE_GPU,)
     meter.run(760)

@@ -81,7 +81,11 @@ def test_the_workdir_option_of_a_plug_in_is_not_made_absolute():
         (f"{W}boot.lifecycle.retries = 2", "3:1: groups.w.boot.lifecycle.retries", "on-failure"),
         (f'{W}fetch_timeout = "1m"', "3:1: groups.w.fetch_timeout", "has no outputs"),
         (f'{W}outputs_to = "~/a"', "3:1: groups.w.outputs_to", "remove outputs_to"),
-        (f'{W}outputs = "a"\noutputs_to = "shape.toml"', "4:1: groups.w.outputs_to", "the file"),
+        (
+            f'{W}outputs = "a"\noutputs_to = "shape.toml"\nrestart = "never"',
+            "4:1: groups.w.outputs_to",
+            "the file",
+        ),
         (f'{W}outputs = ["a", "~/b"]', "3:17: groups.w.outputs[1]", "leads out of"),
         (f'{W}restart = "on_failure"\nretries = 1', "3:1: groups.w.restart", '"on-failure"?'),
         (f"{W}parallel = 2", "3:1: groups.w.parallel", "never make room; add restart"),

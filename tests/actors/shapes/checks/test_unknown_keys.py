@@ -12,6 +12,10 @@ from tests.kits.cli.shape_file_kit import read, told
     [
         ('artifacts = ["model.pt"]\noutputs_to = "here"', 'did you mean "outputs"?'),
         ('restartPolicy = "Never"\nparallel = 2', 'did you mean "restart"?'),
+        ('command = "a"\nrestart = "never"\ntimeout = "1h"', 'did you mean "time_limit"?'),
+        ('command = "a"\nmatrix.lr = [1, 2]\ntimeout = "1h"', 'did you mean "time_limit"?'),
+        ('max_runtime = "1h"', 'did you mean "time_limit"?'),
+        ('timeout = "1h"', "write time_limit; if it says when a node is ready"),
         ("backoffLimit = 2", 'did you mean "retries"?'),
         ('depends_on = ["a"]', 'write after = ["prepare"]'),
         ('cwd = "a"', "a group's workdir"),
