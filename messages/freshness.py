@@ -226,7 +226,31 @@ def assess_reads(then: Reads, now: Reads) -> Done | Stale:
     return Stale(tuple(reasons)) if reasons else Done(then.unchecked)
 
 
-def to_run(assessment: Assessment, mode: Mode, under_way: Container[TaskKey] = ()) -> Running:
+def to_rerun(assessment: Assessment, chosen: Container[TaskKey]) -> Running:
+    """Return the tasks that run from scratch if the user names those in `chosen`, and why.
+
+    Their gangs and all steps after them are among these, but no cancelled task is.
+    """
+    running: Running = {}
+    renewed: set[str] = set()
+    for name, group in assessment.groups.items():
+        tasks = [task for task in group.tasks if type(assessment.verdicts[task]) is not Cancelled]
+        due: Running = {task: Along(name, "chosen") for task in tasks if task in chosen}
+        for step in group.after:
+            if step in renewed:
+                due = dict.fromkeys(tasks, Along(step, "after")) | due
+        if due:
+            renewed.add(name)
+        running |= _with_gang(due, name, group)
+    return running
+
+
+def to_run(
+    assessment: Assessment,
+    mode: Mode,
+    under_way: Container[TaskKey] = (),
+    rerun: Running | None = None,
+) -> Running:
     """Return the tasks to run when the user resumes a run, and why.
 
     In either mode, a successful task is repeated along with any task that it depends on or must
@@ -235,7 +259,8 @@ def to_run(assessment: Assessment, mode: Mode, under_way: Container[TaskKey] = (
     is expected to give the same files again, the tasks that depend on it are not repeated.
 
     `under_way` has the tasks that an interrupted run had already started.  These just continue, so
-    they cause no repeat of the tasks that depend on them.
+    they cause no repeat of the tasks that depend on them.  The tasks in `rerun`, which comes from
+    `to_rerun`, run in any case.
     """
     groups, verdicts = assessment.groups, assessment.verdicts
     running: dict[str, Running] = {}
@@ -243,6 +268,8 @@ def to_run(assessment: Assessment, mode: Mode, under_way: Container[TaskKey] = (
     for name, group in groups.items():
         tasks = [task for task in group.tasks if type(verdicts[task]) is not Cancelled]
         due: Running = {task: None for task in tasks if is_due(verdicts[task], mode, groups)}
+        if rerun:
+            due |= {task: rerun[task] for task in tasks if task in rerun}
         steps = [step for step in group.after if step in renewed]
         for step in steps:
             due = dict.fromkeys(tasks, Along(step, "after")) | due

@@ -183,7 +183,7 @@ class JobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
     absent_summary: str = ""
     """The `summary`, if a local `workdir` lacked it when this try began.  It has no older rows."""
     replaces: str = ""
-    """The id of the task's result in the same start that `apply` or `restart` has undone."""
+    """The id of the task's result that `apply`, `restart` or `up --rerun` has undone."""
 
     outcome: Outcome
     is_outdated: bool = False

@@ -189,9 +189,9 @@ Verdict = Done | Stale | NotDone | Cancelled
 class Along(Struct, frozen=True, gc=False, tag=True):
     """Says that a successful task must run again only because tasks of `group` run.
 
-    The task depends on them ("after"), starts together with them ("gang"), or has deleted outputs
-    that they need ("needed").
+    The task depends on them ("after"), starts together with them ("gang"), has deleted outputs
+    that they need ("needed"), or is one of those that the user has named ("chosen").
     """
 
     group: str
-    why: Literal["after", "gang", "needed"]
+    why: Literal["after", "gang", "needed", "chosen"]

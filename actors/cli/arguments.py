@@ -86,6 +86,7 @@ class Options(argparse.Namespace):
     failed: bool
     resume: bool
     stale: bool
+    rerun: list[str]
     unattended: Unattended | None
     report_to: int | None = None
     """The file descriptor on which a background reconciler reports whether it has started.  The `up
@@ -262,6 +263,8 @@ def _add_resuming(group: _Group, does: str) -> None:
     add = group.add_argument
     add("--resume", action="store_true", help=f"{does} only the jobs that are not done")
     add("--stale", action="store_true", help="like --resume, plus the jobs that are out of date")
+    about = "like --resume, plus this job, group or setting and later steps; may be repeated"
+    add("--rerun", action="append", default=[], metavar="JOB", help=about)
 
 
 def mode_of(options: Options) -> "Mode":
@@ -271,6 +274,8 @@ def mode_of(options: Options) -> "Mode":
 
     if options.stale:
         return Mode.STALE
+    if options.rerun:
+        return Mode.RESUME
     if options.failed:
         return Mode.FAILED
     return Mode.RESUME if options.resume else Mode.PLAIN

@@ -125,6 +125,8 @@ def _run(
         parser.error(f"expected a verb: {', '.join(parser.verbs)}")
     elif options.verb in {"up", "run"} and options.no_wait and not options.detach:
         parser.error("--no-wait needs -d, which keeps the run in the background")
+    elif options.verb in {"up", "run"} and options.rerun and options.failed:
+        parser.error("--rerun with --failed: leave out --failed, since the failed jobs run anyway")
     elif options.verb not in _WITHOUT_STATE and (refusal := _state_refusal(options)):
         from cluster_reconciler.actors.cli.controller.route import report  # noqa: PLC0415  # slow
 

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import HAS_CHANGES, INVALID
 from cluster_reconciler.actors.cli.output import Output, as_json
+from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.shapes import plans, shape_file
 from cluster_reconciler.actors.shapes.comparison import change_words, node_lines, plan_report
@@ -25,17 +26,12 @@ def plan(options: Options, output: Output) -> int:
 
     The code is 2 if either file is invalid, and 3 if `--exit-code` was given and there are changes.
     """
-    resumes = options.resume or options.stale
+    resumes = options.resume or options.stale or options.rerun
     if resumes and (options.old or options.trace):
-        output.inform("--resume and --stale compare with the results; leave out --from and --trace")
+        flags = "--rerun compares" if options.rerun else "--resume and --stale compare"
+        output.inform(f"{flags} with the results; leave out --from and --trace")
         return INVALID
-    if options.old:
-        old = shape_file.load(options.old, provider=options.provider)
-        new = shape_file.load(options.new, provider=options.provider)
-    else:
-        from cluster_reconciler.actors.service.chosen_provider import load_for_run
-
-        old, new = None, load_for_run(options.new, options.provider)
+    old, new = _load(options)
     report = plan_report(old, new)
     if options.trace is not None and report.valid:
         from cluster_reconciler.actors.cli.trace.pending_restarts import with_waiting
@@ -46,7 +42,13 @@ def plan(options: Options, output: Output) -> int:
         from cluster_reconciler.actors.cli.plan_jobs import with_jobs
 
         mode = Mode.STALE if options.stale else Mode.RESUME
-        report, progress = with_jobs(report, new.loaded, mode, output.inform_escaped)
+        try:
+            report, progress = with_jobs(
+                report, new.loaded, mode, options.rerun, output.inform_escaped
+            )
+        except RequestRefused as refused:
+            output.inform_escaped(str(refused))
+            return INVALID
     if not report.valid:
         report = replace(report, exit_code=INVALID)
     elif options.exit_code and report.changed:
@@ -68,6 +70,16 @@ def plan(options: Options, output: Output) -> int:
 
             output.inform_escaped(*hints_if_begun(new.loaded, output.inform_escaped))
     return report.exit_code
+
+
+def _load(options: Options) -> tuple[shape_file.Loading | None, shape_file.Loading]:
+    """Load the old shape file, if one is given, and the new one."""
+    if options.old:
+        old = shape_file.load(options.old, provider=options.provider)
+        return old, shape_file.load(options.new, provider=options.provider)
+    from cluster_reconciler.actors.service.chosen_provider import load_for_run
+
+    return None, load_for_run(options.new, options.provider)
 
 
 def _hint_if_up(loaded: shape_file.LoadedShape, output: Output) -> None:

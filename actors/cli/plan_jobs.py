@@ -1,12 +1,14 @@
-"""`plan --resume` and `plan --stale`: compares a shape file with the records of its results."""
+"""`plan --resume`, `--stale` and `--rerun`: compares a shape file with its recorded results."""
 
-from collections.abc import Iterator
+import os
+import re
+from collections.abc import Iterator, Sequence
 from typing import Literal
 
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.jobs import rerun_command
-from cluster_reconciler.actors.control.api.wording import FLAGS
+from cluster_reconciler.actors.control.api.wording import flags_with
 from cluster_reconciler.actors.control.errors import BudgetUsedUp
 from cluster_reconciler.actors.control.run_dir.projects import full_name
 from cluster_reconciler.actors.reports.staleness import reason_text, verdicts_text
@@ -17,10 +19,11 @@ from cluster_reconciler.actors.shapes.plans import JobPlan, PlanReport
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.start.forecast import progress_to_plan
 from cluster_reconciler.actors.system.text import counted, printable
+from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.freshness import Running
 from cluster_reconciler.messages.records import task_key
 from cluster_reconciler.messages.start_mode import Mode
-from cluster_reconciler.messages.verdicts import Cancelled, Done, NotDone, Stale
+from cluster_reconciler.messages.verdicts import Cancelled, CodeChanged, Done, NotDone, Stale
 
 _STATES: dict[type, Literal["done", "stale", "not_done", "cancelled"]] = {
     Done: "done",
@@ -31,20 +34,22 @@ _STATES: dict[type, Literal["done", "stale", "not_done", "cancelled"]] = {
 
 
 def with_jobs(
-    report: PlanReport, loaded: LoadedShape, mode: Mode, inform: Inform
+    report: PlanReport, loaded: LoadedShape, mode: Mode, rerun: Sequence[str], inform: Inform
 ) -> tuple[PlanReport, list[str]]:
     """Add to the report of `plan` which jobs are done and which would run.
 
     Return the new report and summary lines to print.  There are no lines if the shape has no jobs.
+    Raises RequestRefused unless the words in `rerun` select jobs.
     """
-    progress = progress_to_plan(loaded, mode, inform)
+    progress = progress_to_plan(loaded, mode, inform).with_rerun(rerun)
+    wording = flags_with(mode, rerun)
     groups, verdicts = progress.assessment.groups, progress.assessment.verdicts
     if not groups:
         return report, []
     if progress.history.starts and progress.history.starts[-1].record.ended_at is None:
         inform("the last start has not ended, so it may have more results; `status` shows them")
     try:
-        check_budget(loaded.shape, progress.history, mode, FLAGS)
+        check_budget(loaded.shape, progress.history, mode, wording)
     except BudgetUsedUp as refusal:
         inform(f"warning: the start would be refused: {refusal}")
     else:
@@ -56,11 +61,57 @@ def with_jobs(
         f"{name:{width}}   {verdicts_text((verdicts[t], last.get(t)) for t in group.tasks)}"
         for name, group in groups.items()
     ]
-    command = rerun_command(full_name(loaded.file), mode=mode, provider=loaded.default_provider)
+    command = _command(loaded, mode, rerun)
     lines.append(f"{command} would run {len(running)} of {counted(len(verdicts), 'job')}")
-    lines += repeat_lines(progress, mode, FLAGS)
+    lines += repeat_lines(progress, mode, wording)
+    if mode is Mode.STALE and not rerun:
+        lines += _smaller_rerun(progress, loaded)
     jobs = tuple(_jobs(progress, running))
     return replace(report, jobs=jobs, changed=bool(running)), [*map(printable, lines)]
+
+
+def _command(loaded: LoadedShape, mode: Mode, rerun: Sequence[str] = ()) -> str:
+    file = full_name(loaded.file)
+    return rerun_command(file, mode=mode, provider=loaded.default_provider, rerun=rerun)
+
+
+def _smaller_rerun(progress: Progress, loaded: LoadedShape) -> Iterator[str]:
+    """Yield a hint on `--rerun`, if `--stale` may repeat jobs only because they share code."""
+    steps = _edited_steps(progress)
+    if not steps:
+        return
+    jobs = len(progress.with_rerun(steps).to_run(Mode.RESUME))
+    if jobs < len(progress.to_run(Mode.STALE)):
+        command = _command(loaded, Mode.RESUME, steps)
+        yield f"if the edit matters only to {some(steps)}, {command} runs {counted(jobs, 'job')}"
+
+
+def _edited_steps(progress: Progress) -> list[str]:
+    """Guess for which groups an edit of code was meant, if it has made other groups stale too.
+
+    They are those whose command names an edited file, or else the last steps.
+    """
+    edits: dict[str, set[str]] = {}
+    for (name, _), verdict in progress.assessment.verdicts.items():
+        for reason in verdict.reasons if isinstance(verdict, Stale) else ():
+            if isinstance(reason, CodeChanged):
+                edits.setdefault(name, set()).update(map(os.path.basename, reason.files.changed))
+    named = []
+    last = []
+    followed = {step for group in progress.shape.groups for step in group.after}
+    for group in progress.shape.groups:
+        if (name := group.group_id) in edits:
+            words = re.findall(
+                r"[\w.-]+", " ".join((group.boot.start_swactor_command, *group.boot.args))
+            )
+            if edits[name].intersection(words):
+                named.append(str(name))
+            if name not in followed:
+                last.append(str(name))
+    steps = named or last
+    if len(steps) == len(edits) or progress.shape.added_rows():
+        return []
+    return steps
 
 
 def hints_if_begun(loaded: LoadedShape, inform: Inform) -> Iterator[str]:
@@ -68,7 +119,7 @@ def hints_if_begun(loaded: LoadedShape, inform: Inform) -> Iterator[str]:
     progress = progress_to_plan(loaded, Mode.RESUME, inform)
     left, jobs = len(progress.to_run(Mode.RESUME)), len(progress.assessment.verdicts)
     if left < jobs:
-        command = rerun_command(full_name(loaded.file), provider=loaded.default_provider)
+        command = _command(loaded, Mode.RESUME)
         again = f"{command} would run {left} of these {jobs} jobs"
         yield f"this plan starts from nothing, as `up` does; {again}"
 

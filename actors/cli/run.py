@@ -18,7 +18,7 @@ from cluster_reconciler.actors.cli.arguments import Options, mode_of
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.running.reporting import reported
 from cluster_reconciler.actors.cli.up.command import up
-from cluster_reconciler.actors.control.api.wording import FLAGS
+from cluster_reconciler.actors.control.api.wording import flags_with
 from cluster_reconciler.actors.control.client.selection import current_directory
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.service.chosen_provider import remembered_provider
@@ -53,6 +53,8 @@ def run(options: Options, output: Output) -> int:
 
 def _rerun_text(options: Options, name: str) -> str:
     """Describe how to rerun the failed jobs of this `run`."""
+    if options.rerun:
+        return "the same command with `--resume` in place of `--rerun`"
     flags = shlex.join([*(() if options.name else ("--name", name)), "--resume"])
     return "the same command" if mode_of(options).resumes else f"the same command with `{flags}`"
 
@@ -66,7 +68,9 @@ def declared(options: Options, output: Output) -> Iterator[tuple[Loading, str]]:
     if (here := current_directory()) is None:
         raise RequestRefused("the current directory was removed; change to another one")
     if (mode := mode_of(options)).resumes and not options.name:
-        raise RequestRefused(f"{FLAGS[mode]} needs the --name of the earlier run")
+        raise RequestRefused(
+            f"{flags_with(mode, options.rerun)[mode]} needs the --name of the earlier run"
+        )
     if options.idle_timeout and not options.name:
         raise RequestRefused("--idle-timeout needs a --name, by which the next `run` finds the run")
     name = options.name or f"run-{os.urandom(4).hex()}"

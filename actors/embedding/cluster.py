@@ -74,6 +74,7 @@ class Cluster(RunningCluster):
         on_event: Receiver | None = None,
         membership: Literal["nodes", "host"] = "nodes",
         resume: bool | Literal["stale"] = False,
+        rerun: str | Sequence[str] = (),
     ) -> Self:
         """Start a cluster, which then creates the nodes of the shape.
 
@@ -96,6 +97,7 @@ class Cluster(RunningCluster):
             on_event: a function or a pykka `ActorRef` that gets all events, from another thread.
             membership: with "host", a service becomes ready only through `report_ready`.
             resume: keep earlier work, like `up --resume` or `--stale`; needs a store or a name.
+            rerun: resume, but run these jobs and the steps after them again, like `up --rerun`.
 
         Raises ShapeRefused, RunLocked, StartFailed, ValueError for an argument that can't work, or
         OSError for the trace or the listener.  Everything that was started is then stopped, the
@@ -118,11 +120,11 @@ class Cluster(RunningCluster):
             host_judges=is_judged_by_host(membership),
         )
         launch = checked_launch(cls, shape, providers, swarm, settings)
-        if store is None and serve is False and resume is False:
+        if store is None and serve is False and resume is False and not rerun:
             return cls._with_files(*start_in_memory(launch))
         from cluster_reconciler.actors.start import embedded  # noqa: PLC0415 - slow
 
-        files = embedded.started(launch, store, serve, resume)
+        files = embedded.started(launch, store, serve, resume, rerun)
         return cls._with_files(files.cluster, lambda: files)
 
     @classmethod

@@ -11,6 +11,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from cluster_reconciler.actors.records.format import StartRecord
 from cluster_reconciler.actors.records.homes import absolute, homes_for, state_home
 from cluster_reconciler.actors.records.logs import copy_to_project, keep_log
@@ -66,8 +68,11 @@ class StartFiles:
                 self.add(job)
                 jobs.append(job)
         tasks = {job.task for job in jobs}
-        for job in read_file(f"{self._store}{KEPT}").jobs.values():
-            if job.task not in tasks:
+        for kept in read_file(f"{self._store}{KEPT}").jobs.values():
+            if kept.task not in tasks:
+                job = kept
+                if kept.replaces and not kept.start:  # This start itself withdraws a result.
+                    job = replace(kept, start=self.start.id)
                 self.add(job)
                 jobs.append(job)
         self._follow_groups()

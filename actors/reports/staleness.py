@@ -51,6 +51,7 @@ _ALONG = {
     "after": "after {}, which runs",
     "gang": "another member of {} runs",
     "needed": "{} needs its outputs",
+    "chosen": "chosen to run again",
 }
 _NOT_DONE = {"failed": "failed", "stopped": "interrupted", "started": "unfinished"}
 

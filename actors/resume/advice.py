@@ -209,6 +209,17 @@ def no_earlier_run(file: str, wording: Wording) -> str:
     return f"{cause}; without {failed} all jobs run"
 
 
+def nothing_to_keep(mode: Mode, wording: Wording) -> str:
+    """Return the warning for a start that names jobs to run again, but is the first."""
+    return f"warning: no results of an earlier run are kept, so {wording[mode]} runs all jobs"
+
+
+def no_records_to_choose_from(mode: Mode, wording: Wording) -> str:
+    """Return the refusal to run chosen jobs again in the takeover of a run without records."""
+    cause = f"the last run has not ended, and has no records, which {wording[mode]} needs"
+    return f"{cause}; take it over with `up -d`, and `restart` those jobs"
+
+
 def other_count(before: int, wording: Wording) -> str:
     """Return the refusal to repeat the failed jobs of a `run` command with another `-n`."""
     return f"{wording[Mode.FAILED]}: the earlier run had -n {before}; give the same options"

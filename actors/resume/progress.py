@@ -1,7 +1,7 @@
 """Compares a shape file with the records of its earlier starts: what is done, stale or not done."""
 
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING
 
@@ -9,6 +9,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.client.selection import current_directory
+from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import is_command
 from cluster_reconciler.actors.control.run_dir.intake import (
     add_unrecorded,
@@ -31,7 +32,7 @@ from cluster_reconciler.executors.made_from import Fingerprinter
 from cluster_reconciler.executors.origins import PROJECT_COPY
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.text import printable
-from cluster_reconciler.messages import ClusterShape, ProviderKind
+from cluster_reconciler.messages import ClusterShape, ProviderKind, ShapeError
 from cluster_reconciler.messages.freshness import (
     DEALT_ANEW,
     Assessment,
@@ -39,6 +40,7 @@ from cluster_reconciler.messages.freshness import (
     Tag,
     Wanted,
     presumptions,
+    to_rerun,
     to_run,
     wanted_in,
 )
@@ -86,6 +88,21 @@ class Progress(Struct, frozen=True):
     records: dict[TaskKey, JobRecord]
     assessment: Assessment
     under_way: frozenset[TaskKey] = frozenset()
+    rerun: Running = {}
+    """The tasks that run from scratch in every mode, because the user has asked for that."""
+
+    def with_rerun(self, words: Sequence[str]) -> "Progress":
+        """Return the progress in which the jobs that `words` select must run again, along with the
+        steps after them.  Raises RequestRefused.
+        """
+        if not words:
+            return self
+        rerun = to_rerun(self.assessment, chosen_tasks(words, self.shape))
+        if not rerun:
+            raise RequestRefused(
+                "all jobs that are to run again are cancelled; `start` undoes that"
+            )
+        return replace(self, rerun=rerun)
 
     def of_takeover(self) -> "Progress":
         """Return the progress for a takeover, which goes on with the jobs that have started."""
@@ -94,7 +111,7 @@ class Progress(Struct, frozen=True):
 
     def to_run(self, mode: Mode) -> Running:
         """Return the tasks that the `up` command would run with `mode`, such as `--resume`."""
-        running = to_run(self.assessment, mode, self.under_way)
+        running = to_run(self.assessment, mode, self.under_way, self.rerun)
         if groups := self.shape.added_rows():
             outdated = (task for task in _outdated(self.assessment, mode) if task[0] in groups)
             return dict.fromkeys(sorted(outdated)) | running
@@ -113,6 +130,8 @@ class Progress(Struct, frozen=True):
         """
 
         def is_dropped(task: TaskKey) -> bool:
+            if task in self.rerun:
+                return True
             verdict = self.assessment.verdicts[task]
             if not isinstance(verdict, NotDone) or DEALT_ANEW in verdict.reasons:
                 return True
@@ -136,6 +155,27 @@ class Progress(Struct, frozen=True):
             for node, row in self.shape.tasks_of(group).items()
             if task_key(group.group_id, node, row) in chosen
         ]
+
+
+def chosen_tasks(words: Sequence[str], shape: ClusterShape) -> set[TaskKey]:
+    """Return the tasks that `words` select, as they do for `cancel`.  Raises RequestRefused."""
+    from cluster_reconciler.messages.chosen_jobs import chosen_jobs  # noqa: PLC0415  # rarely needed
+
+    if shape.added_rows():
+        raise RequestRefused(
+            "a run with `open_matrix` cannot choose jobs to run again before it has its rows; "
+            "resume it, and `restart` those jobs"
+        )
+    rows = {}
+    tasks = {}
+    for group in shape.job_groups():
+        for node, row in shape.tasks_of(group).items():
+            rows[str(node)] = row
+            tasks[str(node)] = task_key(group.group_id, node, row)
+    try:
+        return {tasks[node] for node in chosen_jobs(words, rows)}
+    except ShapeError as error:
+        raise RequestRefused(str(error)) from None
 
 
 def project_folder(loaded: LoadedShape) -> str:

@@ -1,21 +1,24 @@
 """Refuses a start that resumes, if the records of earlier starts show that it cannot work."""
 
+from collections.abc import Sequence
+
 from cluster_reconciler.actors.control.api.reports import SpendView
 from cluster_reconciler.actors.control.api.wording import Wording
 from cluster_reconciler.actors.control.errors import BudgetUsedUp, RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import is_command
 from cluster_reconciler.actors.records.spend import spent_in, total_used_up_in
 from cluster_reconciler.actors.resume import advice
-from cluster_reconciler.actors.resume.history import tasks_of
+from cluster_reconciler.actors.resume.history import numbered, standing_in, tasks_of
 from cluster_reconciler.actors.resume.progress import (
     History,
     Progress,
+    chosen_tasks,
     history_of,
     results_under_old_name,
 )
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.messages import ClusterShape
-from cluster_reconciler.messages.freshness import Running
+from cluster_reconciler.messages.freshness import Running, wanted_in
 from cluster_reconciler.messages.start_mode import Mode
 
 
@@ -39,6 +42,14 @@ def checked_history(loaded: LoadedShape, mode: Mode, wording: Wording) -> Histor
             raise RequestRefused(advice.other_count(before, wording))
     check_budget(shape, history, mode, wording)
     return history
+
+
+def check_rerun(words: Sequence[str], loaded: LoadedShape) -> None:
+    """Raise RequestRefused unless `words` select jobs of the shape file.  No input is read."""
+    starts = history_of(loaded).starts
+    tasks = {task for group in wanted_in(loaded.shape).values() for task in group.tasks}
+    # A node keeps the name that it had in earlier starts, even if the matrix was edited.
+    chosen_tasks(words, numbered(loaded.shape, starts, standing_in(starts).records, tasks))
 
 
 def check_budget(shape: ClusterShape, history: History, mode: Mode, wording: Wording) -> None:

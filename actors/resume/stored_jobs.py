@@ -3,12 +3,14 @@
 Call `with_earlier_work` with the run's folder locked, before the cluster reads the store.
 """
 
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.wording import Wording
+from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.records.format import StartRecord
 from cluster_reconciler.actors.records.homes import homes_of
@@ -37,19 +39,24 @@ def with_earlier_work(
     progress: Progress | None,
     inform: Inform,
     wording: Wording,
+    *,
+    rerun: Sequence[str] = (),
 ) -> ClusterShape:
     """Write the results that a start keeps to its state file, and return the shape to start with.
 
-    Pass `progress` if a new run begins from the records, and None for a takeover.  Raises
-    RequestRefused.
+    Pass `progress` if a new run begins from the records, and None for a takeover.  The words in
+    `rerun` select jobs that run from scratch in any case.  Raises RequestRefused.
     """
     if not (mode.resumes and progress):
-        return _take_over(folder, start, mode, inform, wording)
+        return _take_over(folder, start, mode, rerun, inform, wording)
     history = progress.history
     if not history.starts:
         for line in advice.shared_folders(history, start.shape):
             inform(line)
+        if rerun:
+            inform(advice.nothing_to_keep(mode, wording))
         return start.shape
+    progress = progress.with_rerun(rerun)
     if mode is Mode.FAILED:
         refuse_without_inputs(progress, progress.to_run(mode), wording)
     facts = gathering.facts_of_new_run(start, progress, mode, folder, inform)
@@ -63,7 +70,7 @@ def with_earlier_work(
         offer.job.task: offer.job if offer.job.is_settled else progress.records[offer.job.task]
         for offer in keeping.kept.values()
     }
-    write_store(folder, keeping.stored, records.values())
+    write_store(folder, keeping.stored, [*records.values(), *gathering.withdrawals(progress)])
     nodes = gathering.nodes_in(facts.shape)
     logged = (history.starts[-1].latest() | records).values()
     files.copy_logs((job for job in logged if nodes.get(job.task) == job.node), folder)
@@ -73,7 +80,12 @@ def with_earlier_work(
 
 
 def _take_over(
-    folder: RunFolder, loaded: LoadedShape, mode: Mode, inform: Inform, wording: Wording
+    folder: RunFolder,
+    loaded: LoadedShape,
+    mode: Mode,
+    rerun: Sequence[str],
+    inform: Inform,
+    wording: Wording,
 ) -> ClusterShape:
     """Prepare the state file of a run whose reconciler has died, and return the shape to run."""
     stored = stored_in(folder)
@@ -97,7 +109,10 @@ def _take_over(
     progress = None
     if start and mode.resumes:
         progress = gathering.progress_of_takeover(loaded, facts, start.id, inform)
+    if rerun and not progress:
+        raise RequestRefused(advice.no_records_to_choose_from(mode, wording))
     if progress:
+        progress = progress.with_rerun(rerun)
         facts = gathering.with_own_jobs(facts, progress)
         if mode is Mode.STALE:
             _renew_images(folder, progress)

@@ -97,6 +97,8 @@ class RunSettings(Struct, frozen=True, kw_only=True):
     """Whether the run stays up after its jobs have ended."""
     mode: Mode = Mode.PLAIN
     """Which jobs keep their earlier results."""
+    rerun: tuple[str, ...] = ()
+    """The words that select the jobs that run from scratch in spite of `mode`."""
     provider: str | None = None
     """The provider of the groups that name none.  By default a stored run keeps its provider."""
     lasting_options: tuple[str, ...] = ()

@@ -36,6 +36,12 @@ def _still_up(last: LastRun) -> str:
     if Fact.OTHER_PROVIDER in last:
         ways = f"to move it, end it with {hint(folder, 'down')}, and repeat this command"
         return f"the run is still up; {ways}"
+    if rerun := last.request.rerun:
+        names = ("JOB",) if any("=" in word for word in rerun) else rerun
+        restart = f"{hint(folder, 'restart', *names)} repeats jobs now, without the later steps"
+        return (
+            f"the run is still up; {restart}, and {last.request.wording[mode]} works after its end"
+        )
     ways = f"{hint(folder, 'restart --failed')} runs its failed jobs again"
     if mode is not Mode.FAILED:
         ways += f", {hint(folder, 'apply')} adds new ones"

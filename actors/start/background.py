@@ -1,7 +1,7 @@
 """Implements `up(...)`, which starts a run in the background from Python, as `up -d` does."""
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control import PROJECT_FILE
 from cluster_reconciler.actors.control.api.reports import Quote, RunEvent, RunInfo, RunStatus
 from cluster_reconciler.actors.control.api.stale_jobs import stale_lines
-from cluster_reconciler.actors.control.api.wording import ARGUMENTS, FLAGS
+from cluster_reconciler.actors.control.api.wording import ARGUMENTS, arguments_with, start_flags
 from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.run import Run
 from cluster_reconciler.actors.control.client.selection import current_directory, hint
@@ -42,7 +42,7 @@ from cluster_reconciler.actors.start.advice import end_it
 from cluster_reconciler.actors.start.detached import DetachedStart, folder_for
 from cluster_reconciler.actors.start.endings import mark_reported
 from cluster_reconciler.actors.start.last_run import LastRun, StartRequest
-from cluster_reconciler.actors.start.program_run import inform, mode_of
+from cluster_reconciler.actors.start.program_run import inform, mode_of, words_of
 from cluster_reconciler.actors.start.table import StartStep, Way
 from cluster_reconciler.executors.durations import checked_timeout
 from cluster_reconciler.executors.log import logger
@@ -51,13 +51,14 @@ from cluster_reconciler.messages.start_mode import Mode
 _Finding = TypeVar("_Finding", Fault, Caution)
 
 
-def up(
+def up(  # noqa: PLR0913 - one keyword for each option of the subcommand
     shape: str | os.PathLike[str] | PythonShape = PROJECT_FILE,
     *,
     name: str | None = None,
     providers: Tables | None = None,
     provider: str | None = None,
     resume: bool | Literal["stale"] = False,
+    rerun: str | Sequence[str] = (),
     keep: bool = False,
     apply: bool = False,
     restart: bool = True,
@@ -75,6 +76,7 @@ def up(
         provider: the provider of the groups that name none.
         resume: keep the successes of earlier runs.  If no job is left, return the ended run.
             "stale" also repeats the successes that are out of date.
+        rerun: resume, but run these jobs, groups or settings again, and the steps after them.
         keep: stay up after the jobs have ended.
         apply: change a run that is up to this shape and code.  Otherwise another shape is refused.
         restart: with False, `apply` lets jobs finish as they began.
@@ -93,16 +95,18 @@ def up(
     refuse_wrong_types(str | None, "a name; tables belong in `providers`", provider=provider)
     if not (progress is None or callable(progress)):
         raise TypeError("progress: expected a function")
-    mode = mode_of(resume)
+    words = words_of(rerun)
+    mode = mode_of(resume, words)
     limit = checked_timeout(timeout)
     caller = _Caller(accept_price, progress or (lambda _: None))
     with _loaded(shape, name, providers, provider) as loaded:
         request = StartRequest(
             way=Way.FUNCTION,
             mode=mode,
+            rerun=words,
             loaded=loaded,
             inform=inform,
-            wording=ARGUMENTS,
+            wording=arguments_with(mode, words),
             timeout=limit,
             needs_cluster=keep,
             applies=apply,
@@ -225,11 +229,15 @@ def _start(request: StartRequest, caller: _Caller, *, restart: bool) -> RunFiles
     loaded = request.loaded
     mode = request.mode
     options = {
-        FLAGS.get(mode, ""): mode.resumes,
         "--keep": request.needs_cluster,
         f"--provider={loaded.default_provider}": bool(loaded.default_provider),
     }
-    arguments = [*filter(options.get, options), "--", loaded.file]
+    arguments = [
+        *start_flags(mode, request.rerun),
+        *filter(options.get, options),
+        "--",
+        loaded.file,
+    ]
     attach = partial(_attach, caller=caller, restart=restart)
     outcome = DetachedStart(
         request, caller, arguments, more_actions={StartStep.ATTACH: attach}

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, TypeVar, cast
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import RunStatus
-from cluster_reconciler.actors.control.api.wording import ARGUMENTS
+from cluster_reconciler.actors.control.api.wording import arguments_with
 from cluster_reconciler.actors.control.client.selection import current_directory, id_taken
 from cluster_reconciler.actors.control.errors import ControlError, RunKept
 from cluster_reconciler.actors.control.run_dir.archiving import archive
@@ -83,7 +83,8 @@ def from_file(
     start = partial(start, **options)
     store = options.get("store")
     has_store = store is not None
-    mode = program_run.mode_of(options.get("resume", False))
+    rerun = program_run.words_of(options.get("rerun", ()))
+    mode = program_run.mode_of(options.get("resume", False), rerun)
     if serve and has_store:
         raise ValueError("store with serve: a served file has a store already; leave store out")
     file = os.fsdecode(path)
@@ -96,9 +97,9 @@ def from_file(
     for warning in loaded.warnings:
         logger.warning("{}", warning)
     if serve or (mode.resumes and not has_store):
-        cluster = cast("C", _serve(partial(_served_file, start, loaded), mode))
+        cluster = cast("C", _serve(partial(_served_file, start, loaded), mode, rerun))
     else:
-        cluster = _unserved_file(start, loaded, mode, has_store=has_store)
+        cluster = _unserved_file(start, loaded, mode, rerun, has_store=has_store)
     # The program cannot supply an id that was derived from a shape file.
     cluster.internals.keeps_run_id = True
     return cluster
@@ -116,7 +117,9 @@ def _served_file(
             files.mode = service.settings.mode
             return files
 
-        stored = partial(start, store=store_of(file, folder), serve=_OfFile(begin), resume=False)
+        stored = partial(
+            start, store=store_of(file, folder), serve=_OfFile(begin), resume=False, rerun=()
+        )
         return start_cluster(file, stored, folder=folder)
 
     desired = open_run(service, loaded, start_in)
@@ -125,7 +128,12 @@ def _served_file(
 
 
 def _unserved_file(
-    start: Callable[..., C], loaded: LoadedShape, mode: Mode, *, has_store: bool
+    start: Callable[..., C],
+    loaded: LoadedShape,
+    mode: Mode,
+    rerun: tuple[str, ...],
+    *,
+    has_store: bool,
 ) -> C:
     request = _request(Way.UNSERVED_FILE, mode, loaded)
     try:
@@ -139,7 +147,7 @@ def _unserved_file(
     alone = loaded if has_store else replace(loaded, unattended=None, finishes_jobs=False)
 
     def begin(launch: PreparedStart, store: RunStore | None, mode: Mode) -> OwnRunFiles:
-        return _Program(launch, loaded, store, mode).unserved()
+        return _Program(launch, loaded, store, mode, rerun).unserved()
 
     start = partial(start, serve=_OfFile(begin))
 
@@ -151,22 +159,34 @@ def _unserved_file(
     return _serve(start_notifying) if loaded.notify else start_cluster(alone, start)
 
 
-def _request(way: Way, mode: Mode, loaded: LoadedShape, program: str = "") -> StartRequest:
-    inform = program_run.inform
+def _request(
+    way: Way, mode: Mode, loaded: LoadedShape, program: str = "", rerun: tuple[str, ...] = ()
+) -> StartRequest:
     return StartRequest(
-        way=way, mode=mode, loaded=loaded, inform=inform, wording=ARGUMENTS, program=program
+        way=way,
+        mode=mode,
+        rerun=rerun,
+        loaded=loaded,
+        inform=program_run.inform,
+        wording=arguments_with(mode, rerun),
+        program=program,
     )
 
 
 def started(
-    launch: PreparedStart, store: RunStore | Path | None, serve: object, resume: object
+    launch: PreparedStart,
+    store: RunStore | Path | None,
+    serve: object,
+    resume: object,
+    rerun: object = (),
 ) -> OwnRunFiles:
-    """Start a cluster, and implement `store`, `serve` and `resume` of `Cluster.start`.
+    """Start a cluster, and implement `store`, `serve`, `resume` and `rerun` of `Cluster.start`.
 
     If `serve` is True, commands such as `status` can reach the cluster by its run id.  If it is a
     string, they can reach it by that name.
     """
-    mode = program_run.mode_of(resume)
+    words = program_run.words_of(rerun)
+    mode = program_run.mode_of(resume, words)
     store = None if store is None else checked_store(store)
     if isinstance(serve, _OfFile):
         return serve.begin(launch, store, mode)
@@ -175,7 +195,7 @@ def started(
         raise ValueError(f"serve: expected True, False or a name for the run, found {serve!r}")
     if mode.resumes and not (store or name):
         raise ValueError(
-            "resume: nothing tells this run from others; "
+            f"{'rerun' if words else 'resume'}: nothing tells this run from others; "
             'name it with serve="NAME", or pass store=Path("FILE")'
         )
     shape = launch.shape
@@ -184,7 +204,7 @@ def started(
     if store and isinstance(serve, bool) and shape.run_id == DEFAULT_RUN:
         shape = in_run(shape, _id_for(store.path, resumes=mode.resumes))
         takes_id = shape.run_id != DEFAULT_RUN
-    program = _Program(launch, _described(shape, name, store), store, mode)
+    program = _Program(launch, _described(shape, name, store), store, mode, words)
     files = _serve(partial(program.served, name)) if serve else program.unserved()
     files.cluster.internals.keeps_run_id = takes_id
     return files
@@ -230,7 +250,12 @@ class _Program:
     """Gives a program's cluster its folder and its earlier results, and starts it."""
 
     def __init__(
-        self, launch: PreparedStart, loaded: LoadedShape, store: RunStore | None, mode: Mode
+        self,
+        launch: PreparedStart,
+        loaded: LoadedShape,
+        store: RunStore | None,
+        mode: Mode,
+        rerun: tuple[str, ...],
     ) -> None:
         self._launch = launch
         self._providers = launch.providers
@@ -239,6 +264,7 @@ class _Program:
         self._loaded = loaded
         self._store = store
         self._mode = mode
+        self._rerun = rerun
         self._is_recorded = bool(loaded.name or loaded.file)
         times = filter(None, map(unattended_of, launch.providers))
         self._unattended = max(times, default=timedelta(0))
@@ -298,7 +324,7 @@ class _Program:
         if not self._is_recorded:  # Nothing tells an earlier run from any other.
             set_aside()
             return self._loaded.shape
-        request = _request(Way.PROGRAM, self._mode, self._loaded, program)
+        request = _request(Way.PROGRAM, self._mode, self._loaded, program, self._rerun)
         tear_down = partial(self._tear_down, folder)
         return program_run.Preparation(request, folder, set_aside, tear_down).run()
 
@@ -363,14 +389,16 @@ def _locked(run_id: RunId, name: str, program: str, *, takes_over: bool) -> Stor
     return StoredRun(folder)
 
 
-def _serve(start: Callable[["RunService"], Started], mode: Mode = Mode.PLAIN) -> Started:
+def _serve(
+    start: Callable[["RunService"], Started], mode: Mode = Mode.PLAIN, rerun: tuple[str, ...] = ()
+) -> Started:
     from cluster_reconciler.actors.service import report, run_service, supervisor  # noqa: PLC0415 - slow
 
     class Listener(report.RunListener):
         def warn(self, text: str) -> None:
             program_run.inform(text)
 
-    settings = run_service.RunSettings(in_program=True, mode=mode)
+    settings = run_service.RunSettings(in_program=True, mode=mode, rerun=rerun)
     try:
         return supervisor.Supervisor(settings, Listener()).serve(start)
     except ControlError as error:

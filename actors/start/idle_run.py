@@ -39,7 +39,7 @@ def repeat(last: LastRun, inform: Inform, agree: Callable[[Quote], None]) -> str
     afresh: list[str] = []
     notes: list[str] = []
     if mode in {Mode.RESUME, Mode.STALE}:
-        progress = progress_of(loaded, mode, inform)
+        progress = progress_of(loaded, mode, inform).with_rerun(last.request.rerun)
         start = start_id(run.folder.store)
         own = next((past.jobs for past in progress.history.starts if past.record.id == start), {})
         wanted = progress.records.keys() & progress.assessment.verdicts.keys()

@@ -36,6 +36,8 @@ class StartRequest(Struct, frozen=True, kw_only=True):
 
     way: Way
     mode: Mode
+    rerun: tuple[str, ...] = ()
+    """The words that select the jobs that run from scratch in spite of `mode`."""
     loaded: LoadedShape
     inform: Inform
     wording: Wording
@@ -256,5 +258,6 @@ _LOOKUPS: Mapping[Fact, Callable[[LastRun], object]] = {
     ),
     Fact.OTHER_SHAPE: _has_other_shape,
     Fact.NEEDS_CLUSTER: lambda last: last.request.needs_cluster,
+    Fact.RERUNS: lambda last: last.request.rerun,
     Fact.ONCE: lambda last: last.request.is_once,
 }

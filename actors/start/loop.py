@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping
 from typing import TypeVar
 
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.resume.refusals import check_rerun
 from cluster_reconciler.actors.start.advice import error_for
 from cluster_reconciler.actors.start.last_run import LastRun, StartRequest
 from cluster_reconciler.actors.start.table import StartRefusal, StartStep, next_row
@@ -21,6 +22,8 @@ def follow_table(
 
     `find_folder` is called for each look, because the end of a run moves its folder.
     """
+    if request.rerun:  # A mistyped word must not end the last run.
+        check_rerun(request.rerun, request.loaded)
     row = judgement = None
     while True:
         last = LastRun(request, find_folder(), judgement)

@@ -1,7 +1,7 @@
 """Takes the steps of the table for a run whose providers and state file belong to a program."""
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -38,10 +38,19 @@ from cluster_reconciler.messages import ClusterShape
 from cluster_reconciler.messages.start_mode import Mode
 
 
-def mode_of(resume: object) -> Mode:
-    """Return the mode that the argument `resume` stands for.  Raises ValueError."""
+def words_of(rerun: object) -> tuple[str, ...]:
+    """Return the words in the argument `rerun`.  Raises ValueError."""
+    if isinstance(rerun, str):
+        return (rerun,)
+    if isinstance(rerun, list | tuple | set | frozenset) and all(isinstance(w, str) for w in rerun):
+        return (*rerun,)
+    raise ValueError(f'rerun: expected a text such as "eval", or a list of them, found {rerun!r}')
+
+
+def mode_of(resume: object, rerun: Sequence[str] = ()) -> Mode:
+    """Return the mode that the arguments `resume` and `rerun` stand for.  Raises ValueError."""
     if isinstance(resume, bool):
-        return Mode.RESUME if resume else Mode.PLAIN
+        return Mode.RESUME if resume or rerun else Mode.PLAIN
     if resume == "stale":
         return Mode.STALE
     raise ValueError(f'resume: expected True, False or "stale", found {resume!r}')
@@ -147,8 +156,16 @@ class Preparation:
         return self._with_earlier_work(None)
 
     def _with_earlier_work(self, progress: Progress | None) -> ClusterShape:
-        mode = self._request.mode
-        return with_earlier_work(self._folder, self._loaded, mode, progress, inform, ARGUMENTS)
+        request = self._request
+        return with_earlier_work(
+            self._folder,
+            self._loaded,
+            request.mode,
+            progress,
+            inform,
+            request.wording,
+            rerun=request.rerun,
+        )
 
 
 def _follow_move(last: LastRun) -> None:

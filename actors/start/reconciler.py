@@ -6,7 +6,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import RunStatus
-from cluster_reconciler.actors.control.api.wording import ARGUMENTS, FLAGS
+from cluster_reconciler.actors.control.api.wording import arguments_with, flags_with
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.resume.progress import Progress, progress_of
@@ -45,12 +45,14 @@ def open_run(
         return service.start_draining(start_cluster)
     if settings.mode is Mode.FAILED and not has_jobs(loaded.shape):
         raise RequestRefused(f'--failed: {settings.file} has no job (restart = "on-failure")')
+    wording_with = arguments_with if settings.in_program else flags_with
     request = StartRequest(
         way=_way_of(settings),
         mode=settings.mode,
+        rerun=settings.rerun,
         loaded=loaded,
         inform=service.tell,
-        wording=ARGUMENTS if settings.in_program else FLAGS,
+        wording=wording_with(settings.mode, settings.rerun),
         named=settings.takes_over,
         # The command that has launched a detached reconciler waits for a cluster.
         needs_cluster=bool(
@@ -172,6 +174,12 @@ class _OwnStart:
         request = self._request
         folder = service.stored.folder
         shape = with_earlier_work(
-            folder, self._to_run, request.mode, progress, service.report, request.wording
+            folder,
+            self._to_run,
+            request.mode,
+            progress,
+            service.report,
+            request.wording,
+            rerun=request.rerun,
         )
         return service.start(self._file, replace(self._to_run, shape=shape), self._start_cluster)

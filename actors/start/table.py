@@ -71,6 +71,7 @@ class Fact(Enum):
     OTHER_PROVIDER = "it has another `--provider`"
     OTHER_SHAPE = "it has another shape, and the start was not told to apply its own"
     NEEDS_CLUSTER = "this start has an option, such as `--keep`, that needs a cluster"
+    RERUNS = "this start names jobs that are to run again"
     ONCE = "this start is `up --once`, or `run` in the foreground"
 
 
@@ -228,7 +229,7 @@ ROWS = (
         StartStep.ATTACH,
         "a script may be run again at any time",
         all_of=(Fact.RECORDED, Fact.UP),
-        none_of=_ON_ITS_WAY_OUT,
+        none_of=(*_ON_ITS_WAY_OUT, Fact.RERUNS),
     ),
     StartRow(
         NEWCOMERS,
@@ -275,7 +276,7 @@ ROWS = (
         "no cluster is needed; `--failed` still starts one, for its notification",
         modes=_BY_RECORDS,
         all_of=(Fact.ALL_DONE,),
-        none_of=(Fact.NEEDS_CLUSTER,),
+        none_of=(Fact.NEEDS_CLUSTER, Fact.RERUNS),
     ),
     StartRow(
         NEWCOMERS - {Way.SERVICE},
@@ -323,6 +324,13 @@ ROWS = (
         StartRefusal.CANNOT_MOVE,
         "the option would be ignored",
         all_of=(Fact.OTHER_PROVIDER,),
+    ),
+    StartRow(
+        frozenset({Way.DETACHED, Way.FUNCTION}),
+        StartRefusal.STILL_UP,
+        "another start was faster, and its old results would pass for the new ones",
+        modes=_BY_RECORDS,
+        all_of=(Fact.RERUNS,),
     ),
     StartRow(
         frozenset({Way.DETACHED, Way.FUNCTION}),

@@ -367,7 +367,7 @@ def restart(options: Options, output: Output) -> int:
 
         return restart_reconciler(options, output)
     if not options.failed:
-        run, names = _run_and_words(options, output, least=1)
+        run, names = _run_and_words(options, output, least=1, results=True)
         return _change(run, partial(run.restart, *names), options, output)
     run, names = _run_and_words(options, output, results=True)
     current = run.status(details=False)

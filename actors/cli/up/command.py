@@ -124,6 +124,7 @@ def _settings(options: Options) -> RunSettings:
         reports_nodes=options.json or options.once,
         keep=options.keep,
         mode=mode_of(options),
+        rerun=tuple(options.rerun),
         lasting_options=tuple(lasting_options(options, options.provider)),
     )
 

@@ -12,7 +12,7 @@ from cluster_reconciler.actors.cli.running.tables import leaving_lines
 from cluster_reconciler.actors.cli.up.consent import agree
 from cluster_reconciler.actors.cli.up.metrics import metrics_address, print_address
 from cluster_reconciler.actors.control.api.reports import Quote, RunInfo, RunStatus
-from cluster_reconciler.actors.control.api.wording import FLAGS
+from cluster_reconciler.actors.control.api.wording import flags_with, start_flags
 from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.selection import hint
 from cluster_reconciler.actors.control.client.waiting import successful
@@ -116,12 +116,14 @@ def launch(
 def _start(
     way: Way, loaded: LoadedShape, options: Options, output: Output, caller: "_Caller"
 ) -> DetachedStart:
+    mode = mode_of(options)
     request = StartRequest(
         way=way,
-        mode=mode_of(options),
+        mode=mode,
+        rerun=tuple(options.rerun),
         loaded=loaded,
         inform=output.inform,
-        wording=FLAGS,
+        wording=flags_with(mode, options.rerun),
         timeout=options.timeout,
         named=options.run,
         needs_cluster=bool(options.keep or options.watch or options.trace),
@@ -169,10 +171,9 @@ def _arguments(options: Options, loaded: LoadedShape) -> list[str]:
     words = lasting_options(options, loaded.default_provider)
     if options.run:
         words.append(f"--run={options.run}")
-    flags = {"keep": options.keep, "failed": options.failed}
-    flags |= {"resume": options.resume, "stale": options.stale}
-    words += [f"--{key}" for key, is_set in flags.items() if is_set]
-    return [*words, "--", options.file]
+    if options.keep:
+        words.append("--keep")
+    return [*words, *start_flags(mode_of(options), options.rerun), "--", options.file]
 
 
 class _Caller:

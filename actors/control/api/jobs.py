@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control import PROJECT_FILE
 from cluster_reconciler.actors.control.api.reports import GroupView, NodeView, RunInfo, RunStatus
 from cluster_reconciler.actors.control.api.short_status import AlikeTasks
-from cluster_reconciler.actors.control.api.wording import FLAGS
+from cluster_reconciler.actors.control.api.wording import start_flags
 from cluster_reconciler.actors.system.text import counted
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.messages import ClusterShape, NodeGroupId, Step, WaitKind
@@ -272,7 +272,12 @@ def short_path(path: str) -> str:
 
 
 def rerun_command(
-    file: str, *, background: bool = False, mode: Mode = Mode.RESUME, provider: str = ""
+    file: str,
+    *,
+    background: bool = False,
+    mode: Mode = Mode.RESUME,
+    provider: str = "",
+    rerun: Sequence[str] = (),
 ) -> str:
     """Return the `up --resume` command for this shape file, in backticks."""
     file = short_path(file)
@@ -282,7 +287,7 @@ def rerun_command(
     if provider:
         named[:0] = "--provider", provider
     flags = ["-d"] if background else []
-    return f"`{shlex.join(['up', *flags, FLAGS[mode], *named])}`"
+    return f"`{shlex.join(['up', *flags, *start_flags(mode, rerun), *named])}`"
 
 
 class FetchProgress:

@@ -257,21 +257,25 @@ class Run:
 
     def restart(self, *names: str, wait: bool = True, timeout: Span | None = None) -> RunStatus:
         """Restart the named nodes or groups, a few nodes at a time."""
+        self._refuse_after_end(names, "runs those jobs and the steps after them again")
         return self._change(protocol.Restart(names), wait, timeout)
 
     def rerun_failed(
         self, *names: str, wait: bool = True, timeout: Span | None = None
     ) -> RunStatus:
         """Run the jobs again that have failed: all, or those among these nodes or groups."""
+        self._refuse_after_end((), "runs its failed jobs again")
+        return self._change(protocol.Rerun(names), wait, timeout)
+
+    def _refuse_after_end(self, rerun: Sequence[str], effect: str) -> None:
+        """Raise RequestRefused if a run of jobs has ended, and name the start with this effect."""
         results = saved_source(self._run.readable()).results() if self.has_ended() else None
         if results and results.run.jobs:
             run = results.run
-            if run.file and not is_superseded(self._run.readable()):
-                again = rerun_of(self._run.readable(), run.file, background=run.background)
-                raise RequestRefused(
-                    f"run {run.name} has ended; {again} runs its failed jobs again"
-                )
-        return self._change(protocol.Rerun(names), wait, timeout)
+            files = self._run.readable()
+            if run.file and not is_superseded(files):
+                again = rerun_of(files, run.file, background=run.background, rerun=rerun)
+                raise RequestRefused(f"run {run.name} has ended; {again} {effect}")
 
     def stop(self, *names: str, wait: bool = True, timeout: Span | None = None) -> RunStatus:
         """Stop these nodes or groups and destroy their machines.  They stay stopped until `start`

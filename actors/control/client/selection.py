@@ -18,6 +18,7 @@ from typing import TypeVar
 from cluster_reconciler.actors.control import PROJECT_FILE
 from cluster_reconciler.actors.control.api.jobs import is_of_jobs, jobs_of, rerun_command
 from cluster_reconciler.actors.control.api.reports import RunInfo
+from cluster_reconciler.actors.control.api.wording import arguments_with, start_flags
 from cluster_reconciler.actors.control.errors import NotUp, RequestRefused
 from cluster_reconciler.actors.control.run_dir.archive import (
     ended_at,
@@ -36,6 +37,7 @@ from cluster_reconciler.actors.control.run_dir.projects import (
 )
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles, saved_source
 from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
+from cluster_reconciler.messages.start_mode import Mode
 
 F = TypeVar("F", bound=RunFiles)
 
@@ -373,18 +375,19 @@ def way_to_continue(ended: RunFiles, *, background: bool = True) -> str:
     return ""
 
 
-def rerun_of(ended: RunFiles, file: str, *, background: bool) -> str:
-    """Describe the command that reruns the unsuccessful jobs of this ended run."""
+def rerun_of(ended: RunFiles, file: str, *, background: bool, rerun: Sequence[str] = ()) -> str:
+    """Describe the command that reruns this ended run's unsuccessful jobs, and those in `rerun`."""
     origin = ended.origin()
     if origin.is_command:
         from cluster_reconciler.executors.kinds.paths import FROM_PYTHON  # noqa: PLC0415  # slow
 
         if Path(origin.file).name == FROM_PYTHON:
-            return "the same Python call with `resume=True`"
-        return f"the same `run` with `{shlex.join(['--name', origin.name, '--resume'])}`"
+            return f"the same Python call with `{arguments_with(Mode.RESUME, rerun)[Mode.RESUME]}`"
+        flags = ["--name", origin.name, *start_flags(Mode.RESUME, rerun)]
+        return f"the same `run` with `{shlex.join(flags)}`"
     if (here := current_directory()) and origin.has_moved_to(here):
         file = str(here / Path(file).name)
-    return rerun_command(file, background=background, provider=origin.default_provider)
+    return rerun_command(file, background=background, provider=origin.default_provider, rerun=rerun)
 
 
 def _way_up(project: Path, folders: Sequence[RunFolder]) -> str:

@@ -89,6 +89,8 @@ ENDED = {Fact.UNRELATED}
 SITUATIONS = {
     "none": ENDED,
     "done": ENDED | {Fact.ALL_DONE},
+    "done, rerun": ENDED | {Fact.ALL_DONE, Fact.RERUNS},
+    "up, rerun": KILLED | {Fact.ALIVE, Fact.UP, Fact.RERUNS},
     "unreported": ENDED | {Fact.ALL_DONE, Fact.UNREPORTED},
     "budget used up": ENDED | {Fact.SAME_BUDGET},
     "foreign": KILLED | {Fact.FOREIGN, Fact.ALIVE, Fact.UP},
@@ -109,6 +111,8 @@ FIRST_DECISIONS = """
 none            PLAIN  | BEGIN           BEGIN           LAUNCH          LAUNCH          LAUNCH          BEGIN
 done            RESUME | SHOW_RECORDS    SHOW_RECORDS    SHOW_RECORDS    SHOW_RECORDS    SHOW_RECORDS    BEGIN
 done            FAILED | BEGIN           BEGIN           LAUNCH          LAUNCH          LAUNCH          BEGIN
+done, rerun     RESUME | BEGIN           BEGIN           LAUNCH          LAUNCH          LAUNCH          BEGIN
+up, rerun       RESUME | STILL_UP        STILL_UP        STILL_UP        STILL_UP        STILL_UP        STILL_UP
 unreported      PLAIN  | SHOW_UNREPORTED SHOW_UNREPORTED SHOW_UNREPORTED SHOW_UNREPORTED SHOW_UNREPORTED BEGIN
 budget used up  PLAIN  | BEGIN           BEGIN           LAUNCH          LAUNCH          LAUNCH          SAME_BUDGET
 foreign         PLAIN  | FOREIGN         FOREIGN         FOREIGN         FOREIGN         FOREIGN         FOREIGN
