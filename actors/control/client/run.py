@@ -13,6 +13,7 @@ from cluster_reconciler.actors.control import PARALLEL
 from cluster_reconciler.actors.control.api import protocol
 from cluster_reconciler.actors.control.api.host_reports import HostList
 from cluster_reconciler.actors.control.api.job_series import JobSeries
+from cluster_reconciler.actors.control.api.jobs import jobs_of
 from cluster_reconciler.actors.control.api.reports import (
     CopyResult,
     DownReport,
@@ -257,7 +258,8 @@ class Run:
 
     def restart(self, *names: str, wait: bool = True, timeout: Span | None = None) -> RunStatus:
         """Restart the named nodes or groups, a few nodes at a time."""
-        self._refuse_after_end(names, "runs those jobs and the steps after them again")
+        if names:
+            self._refuse_after_end(names, "runs those jobs and the steps after them again")
         return self._change(protocol.Restart(names), wait, timeout)
 
     def rerun_failed(
@@ -270,12 +272,14 @@ class Run:
     def _refuse_after_end(self, rerun: Sequence[str], effect: str) -> None:
         """Raise RequestRefused if a run of jobs has ended, and name the start with this effect."""
         results = saved_source(self._run.readable()).results() if self.has_ended() else None
-        if results and results.run.jobs:
-            run = results.run
-            files = self._run.readable()
-            if run.file and not is_superseded(files):
-                again = rerun_of(files, run.file, background=run.background, rerun=rerun)
-                raise RequestRefused(f"run {run.name} has ended; {again} {effect}")
+        if not (results and results.run.jobs):
+            return
+        run = results.run
+        files = self._run.readable()
+        jobs = {name for job in jobs_of(results) for name in (job.node, job.group)}
+        if run.file and jobs.issuperset(rerun) and not is_superseded(files):
+            again = rerun_of(files, run.file, background=run.background, rerun=rerun)
+            raise RequestRefused(f"run {run.name} has ended; {again} {effect}")
 
     def stop(self, *names: str, wait: bool = True, timeout: Span | None = None) -> RunStatus:
         """Stop these nodes or groups and destroy their machines.  They stay stopped until `start`

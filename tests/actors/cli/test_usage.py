@@ -102,7 +102,13 @@ def test_the_help_of_up_leaves_only_the_common_options_outside_a_group(capsys):
         for section in capsys.readouterr().out.split("\n\n")
     }
     assert sections["options"] == ["--help", "--json", "--no-color", "--yes"]
-    assert sections["after an earlier run"] == ["--resume", "--stale", "--failed", "--run"]
+    assert sections["after an earlier run"] == [
+        "--resume",
+        "--stale",
+        "--rerun",
+        "--failed",
+        "--run",
+    ]
 
 
 def test_top_level_help_names_the_index_of_the_manual(capsys, repository):

@@ -61,6 +61,7 @@ def test_an_edited_evaluation_runs_again_without_the_trainings_and_is_marked(use
     # when the user asks how to repeat it, then both answers name the option
     assert "only to eval, `up --rerun eval` runs 2 jobs" in user("plan --stale")
     assert "`up --rerun eval` runs those jobs" in user("restart eval", code=2)
+    assert "--rerun" not in user("restart nobody", code=2)
     assert planned(user, "--rerun eval") == ["eval-0", "report-0"]
     assert len(planned(user, "--rerun report --stale")) == 4
 
@@ -147,16 +148,3 @@ def test_a_job_gets_no_checkpoint_back_and_a_cancelled_one_stays_out(user):
 
     assert ran(user) == ["eval"]
     assert Path("outputs/eval-0/out").read_text() == "step\n"
-
-
-def test_idle_machines_run_the_chosen_jobs_again(user):
-    write_steps(user, "reuse = true\nidle_timeout = '1m'")
-    user("up")
-    ran(user)
-    Path("code/eval.sh").write_text("echo new > out")
-
-    assert "is still up, and its jobs run again" in user("up --rerun eval")
-
-    assert ran(user) == ["eval", "report"]
-    assert Path("outputs/eval-0/out").read_text() == "new\n"
-    user("down")

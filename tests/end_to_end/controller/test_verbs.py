@@ -325,6 +325,11 @@ def test_a_sweep_that_was_begun_on_the_laptop_is_resumed_on_the_controller(lapto
     assert "copying the results" not in said
     assert laptop.outputs("result") == {"job-0": "new", "job-1": "new"}
 
+    ran.write_text("")
+    assert "`up -d --rerun job-0`" in laptop("restart", "job-0", code=2).said
+    laptop("up", "--rerun", "x=b")
+    assert ran.read_text().split() == ["b"]
+
 
 def test_a_controller_with_older_results_resumes_from_the_laptops_newer_ones(laptop, tmp_path):
     # given a result of the controller, and then a local start that has numbered its rows anew

@@ -119,6 +119,22 @@ def test_edited_code_reruns_a_job_on_a_reused_machine_only_with_the_stale_flag(u
 
 
 @pytest.mark.process
+def test_the_rerun_flag_repeats_only_the_chosen_job_on_a_reused_machine(user, shop):
+    (user.folder / "code").mkdir()
+    script, ran = user.folder / "code/train.sh", user.folder / "ran"
+    script.write_text(f"echo old-$x >> {ran}")
+    job = 'copy = "code"\ncommand = "sh train.sh $x"\nmatrix.x = ["a", "b"]\nparallel = 1'
+    shop.write(KEPT + job, count=1)
+    user("up --yes")
+    script.write_text(f"echo new-$x >> {ran}")
+
+    user("up --yes --rerun x=c", 2)
+    assert "1 stale (train.sh has changed)" in user("up --yes --rerun x=b")
+
+    assert (ran.read_text().split(), shop.orders) == (["old-a", "old-b", "new-b"], 1)
+
+
+@pytest.mark.process
 def test_a_local_job_gets_the_environment_variables_of_the_latest_up_command(shop):
     local = 'inherit_env = true\nrestart = "never"\ncommand = "echo $RATE >> FOLDER/rates"'
     shop.write(f'{KEPT}command = "true"\n[groups.here]\nprovider = "process"\n{local}', count=1)
