@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import asdict, replace
 
 from cluster_reconciler.messages.freshness import (
+    Assessment,
     OwnFiles,
     Tag,
     Wanted,
@@ -11,6 +12,7 @@ from cluster_reconciler.messages.freshness import (
     assess_reads,
     changes_since_checkpoint,
     presumptions,
+    to_rerun,
     to_run,
     wanted_in,
 )
@@ -627,3 +629,20 @@ def test_a_fetched_output_does_not_lack_because_a_similar_glob_has_matched_nothi
     run.wanted["trial"] = replace(run.wanted["trial"], lifecycle=keys)
 
     assert isinstance(run.verdict(ONE), Done)
+
+
+def test_a_chosen_task_runs_again_with_its_gang_and_later_steps_but_no_cancelled_task():
+    ranks = ("train", "train-0"), ("train", "train-1")
+    prepare, kept, given_up = ("prepare", "prepare-0"), ("eval", "eval-0"), ("eval", "eval-1")
+    groups = {
+        "prepare": Wanted((prepare,)),
+        "train": Wanted(ranks, after=("prepare",), is_gang=True),
+        "eval": Wanted((kept, given_up), after=("train",)),
+    }
+    verdicts = dict.fromkeys((prepare, *ranks, kept), Done()) | {given_up: Cancelled()}
+
+    assert to_rerun(Assessment(groups, verdicts), {ranks[1], given_up}) == {
+        ranks[0]: Along("train", "gang"),
+        ranks[1]: Along("train", "chosen"),
+        kept: Along("train", "after"),
+    }

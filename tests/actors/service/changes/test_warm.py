@@ -124,7 +124,7 @@ def test_the_rerun_flag_repeats_only_the_chosen_job_on_a_reused_machine(user, sh
     script, ran = user.folder / "code/train.sh", user.folder / "ran"
     script.write_text(f"echo old-$x >> {ran}")
     job = 'copy = "code"\ncommand = "sh train.sh $x"\nmatrix.x = ["a", "b"]\nparallel = 1'
-    shop.write(KEPT + job, count=1)
+    shop.write(KEPT + job, count=2)
     user("up --yes")
     script.write_text(f"echo new-$x >> {ran}")
 
