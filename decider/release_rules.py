@@ -37,6 +37,8 @@ class Rules(Struct, frozen=True, gc=False):
     """
     pins_in_lists: bool = True
     """A task whose job lists providers can keep its settings.  0.7.0 refused `--no-restart`."""
+    ignores_supervision: bool = True
+    """A success outlasts an edit of `time_limit`, `stop_time` and the like.  0.7.0 repeated it."""
 
 
 CURRENT_RULES = Rules()

@@ -46,6 +46,23 @@ _RESOURCES = (
 """The options that set a job's resources, such as memory or GPUs.  Changing them does not repeat a
 job that has succeeded.
 """
+_SUPERVISION = (
+    "time_limit",
+    "restart",
+    "restart_on",
+    "ready",
+    "verify_time",
+    "stop_time",
+    "stop_signal",
+    "before_stop",
+    "stdout_sources",
+    "stderr_sources",
+)
+"""The fields of `Lifecycle` and `BootSpec` that say how a command is watched, stopped and retried.
+A running command gets them by a restart, but they cannot change the result of one that has ended.
+"""
+_PLAIN_JOB = Lifecycle(restart="never")
+_PLAIN_BOOT = BootSpec()
 _ENABLE = "enable"
 """The key in `shape.options` that turns on opt-in options.  Such an option takes effect only if its
 name is in this key's space-separated value.
@@ -89,12 +106,30 @@ def needs_restart(old: RunNodeGroupSpec, new: RunNodeGroupSpec) -> bool:
     return any(change in {SpecChange.NEW_LIFE, SpecChange.NEW_MACHINE} for change in changes)
 
 
-def is_same_work(old: LogicalNodeSpec, new: LogicalNodeSpec) -> bool:
+def is_same_work(
+    old: LogicalNodeSpec, new: LogicalNodeSpec, *, ignores_supervision: bool = True
+) -> bool:
     """Return whether two specs describe the same work, so that a job that has succeeded need not
-    run again.  They may differ in resources, and in settings that need no restart.
+    run again.  They may differ in resources, in supervision, and in settings that need no restart.
     """
+    if ignores_supervision:
+        old = _without_supervision(old)
+        new = _without_supervision(new)
     change = change_between(_without_resources(old), _without_resources(new))
     return change in {SpecChange.NONE, SpecChange.IN_PLACE}
+
+
+def _without_supervision(spec: LogicalNodeSpec) -> LogicalNodeSpec:
+    lifecycle = spec.boot.lifecycle
+    if lifecycle is None or not lifecycle.is_job:
+        return spec  # A job that becomes a service must start again.
+    lifecycle = replace(lifecycle, **_supervision_in(_PLAIN_JOB))
+    boot = replace(spec.boot, lifecycle=lifecycle, **_supervision_in(_PLAIN_BOOT))
+    return replace(spec, boot=boot)
+
+
+def _supervision_in(table: Lifecycle | BootSpec) -> dict[str, object]:
+    return {key: getattr(table, key) for key in _SUPERVISION if key in table.__struct_fields__}
 
 
 def _without_resources(spec: LogicalNodeSpec) -> LogicalNodeSpec:

@@ -79,7 +79,7 @@ class GroupPlan(Struct, frozen=True):
     parallel: int | None = None
     after: tuple[str, ...] = ()
     keeps_successes: bool = False
-    """Whether jobs that have succeeded keep their results, because only resources change."""
+    """Whether jobs that have succeeded keep their results, as when only resources change."""
     providers: tuple[str, ...] = ()
     """The entries of the job's list of providers, each with its `wait` and `parallel`."""
     only_on: tuple[str, ...] = ()

@@ -98,6 +98,7 @@ class TraceHeader(Struct, frozen=True, tag="header"):
     awaits_saves: bool = False
     fails_over: bool = False
     pins_in_lists: bool = False
+    ignores_supervision: bool = False
 
     @property
     def rules(self) -> Rules:

@@ -1,13 +1,27 @@
-"""Other resources for a job repeat nothing that has succeeded."""
+"""Other resources or supervision for a job repeat nothing that has succeeded."""
+
+from datetime import timedelta
 
 import pytest
+from msgspec.structs import replace
 
-from cluster_reconciler.messages import DesiredNodeShape, EndpointLookup, NotFetched
+from cluster_reconciler.actors.testing.words import NO_JITTER, shape
+from cluster_reconciler.actors.testing.world import SteppingWorld
+from cluster_reconciler.messages import (
+    DesiredNodeShape,
+    EndCause,
+    EndpointLookup,
+    Lifecycle,
+    NotFetched,
+)
 from tests.kits.decider.lives_kit import World, gang, job
+from tests.kits.decider.older_rules import follow_rules
+from tests.kits.trace.replay_kit import replayed, trace_world
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
 LONGER = DesiredNodeShape(options={"time": "2h"})
+LIMITED = {"time_limit": timedelta(hours=1)}
 
 
 @pytest.mark.parametrize(
@@ -80,3 +94,82 @@ def test_replacing_a_node_that_never_ran_does_not_count_as_a_restart():
 
     assert world.node("g-0").attempt == 2
     assert (world.states, world.status("g-0").restarts) == ({"g-0": "starting"}, 0)
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ({}, LIMITED),
+        (LIMITED, {}),
+        (LIMITED, {"time_limit": timedelta(hours=2)}),
+        ({"restart_on": "new-machine"}, {"restart_on": "new-machine", **LIMITED}),
+        ({"reuse": True, "parallel": 2}, {"reuse": True, "parallel": 2, **LIMITED}),
+        ({}, {"restart_on": "new-machine"}),
+        ({}, {"restart": "on-failure"}),
+    ],
+)
+def test_other_supervision_restarts_only_unfinished_jobs_and_no_later_step(before, after):
+    def groups(keys):
+        keys = {"restart": "never", "count": 2, **keys}
+        return job(**keys), job("done", **keys), job("later", after=("done",))
+
+    world = World(*groups(before))
+    world.run(5)
+    world.exit("g-0", "done-0", "done-1")
+    world.exit("later-0")
+
+    world.change(*groups(after))
+    world.run(5)
+
+    assert set(world.running) - {"g.pool-0", "g.pool-1"} == {"g-1"}
+    assert {world.states[name] for name in ("g-0", "done-0", "later-0")} == {"succeeded"}
+    assert world.node("g-1").record.desired.boot == groups(after)[0].boot
+
+
+@pytest.mark.parametrize(
+    ("keys", "starts"),
+    [
+        ({"stop_time": timedelta(seconds=30)}, 1),
+        ({"stop_signal": "INT", "before_stop": "save"}, 1),
+        ({"stdout_sources": ("log",), "verify_time": timedelta(seconds=5)}, 1),
+        ({"shell": "bash"}, 2),
+        ({"verify_commands": ("prepare",)}, 2),
+        ({"lifecycle": Lifecycle(restart="always")}, 2),
+    ],
+)
+def test_a_success_is_repeated_only_for_a_key_that_may_change_it_or_as_a_service(keys, starts):
+    world = World(group := job(count=2))
+    world.exit("g-0")
+
+    world.change(replace(group, boot=replace(group.boot, **keys)))
+    world.run(5)
+
+    assert [len(world.commands(f"g-{n}")) for n in range(2)] == [starts, 2]
+
+
+@pytest.mark.parametrize(("done", "starts"), [(["g-0"], 2), (["g-0", "g-1"], 1)])
+def test_a_time_limit_restarts_a_gang_unless_all_of_it_has_succeeded(done, starts):
+    world = World(gang(count=2))
+    world.exit(*done)
+
+    world.change(gang(count=2, **LIMITED))
+    world.run(5)
+
+    assert [len(world.commands(f"g-{n}")) for n in range(2)] == [starts, starts]
+
+
+@pytest.mark.parametrize("is_new", [True, False], ids=["this version", "version 0.7.0"])
+def test_a_trace_with_an_added_time_limit_replays_by_the_rule_of_its_version(tmp_path, is_new):
+    world = SteppingWorld(shape(job(count=2)), retry=NO_JITTER)
+    follow_rules(world, ignores_supervision=is_new)
+    writer = trace_world(world, path := tmp_path / "trace.jsonl", NO_JITTER)
+    world.run(1)
+    world.provider.lives.end(world.identity("g-0"), EndCause.EXIT, "", 0)
+    world.run(5)
+
+    world.cluster.update_desired(replace(shape(job(count=2, **LIMITED)), generation=2))
+    world.run(5)
+    writer.close()
+
+    assert (replayed(path)[0].difference is None) == is_new
+    assert (replayed(path, ignores_supervision=False)[0].difference is None) != is_new

@@ -8,4 +8,6 @@ from cluster_reconciler.decider.release_rules import Rules
 def follow_rules(world, **switches):
     """Set these switches of `Rules`. Call it before the world's first step."""
     driver = world.cluster._driver
-    driver.state = replace(driver.state, rules=Rules(**switches))
+    rules = Rules(**switches)
+    driver.state = replace(driver.state, rules=rules)
+    driver.desired = replace(driver.desired, ignores_supervision=rules.ignores_supervision)

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler import connect
+from cluster_reconciler.actors.cli.exit_codes import JOBS_FAILED
 from cluster_reconciler.actors.service.changes import live_settings
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from tests.kits.control.jobs import starts, write_jobs
@@ -53,6 +54,26 @@ def test_changing_the_resources_of_a_half_finished_job_reruns_only_the_unfinishe
     run.apply(plan)
     until(lambda: len(starts()) == 3)
     assert starts() == ["task-0", "task-1", "task-1"]
+
+
+@pytest.mark.process
+def test_a_time_limit_ends_the_hung_task_and_leaves_the_success_current(user, half_done_sweep):
+    run = half_done_sweep
+    write_jobs(user, FIRST_ENDS, JOB + 'time_limit = "200ms"\n' + LAB, count=2)
+
+    plan = run.plan(Path("cluster.toml"))
+    assert (plan.restarted, plan.repeated) == (1, ())
+    assert plan.lines[:4] == (
+        "= task-0: kept with the result; `restart` would run it again",
+        "~ task-1: restarted on the same machine",
+        '    time_limit: nothing -> "200ms"',
+        "    nodes that have failed run again",
+    )
+
+    run.apply(plan)
+    assert "time_limit" in user("wait", JOBS_FAILED)
+    assert "stale" not in user("results")
+    assert starts().count("task-0") == 1
 
 
 @pytest.mark.parametrize(("kind", "refused"), [("slurm", "state_dir"), ("process", None)])
