@@ -18,6 +18,7 @@ from threading import Event, Lock
 from msgspec import Struct
 
 from cluster_reconciler.executors.copied_files import Folder, explained, paths_in, raise_if_set
+from cluster_reconciler.executors.listings import is_incidental
 from cluster_reconciler.executors.node.trees.listing import (
     PIECE_BYTES,
     Entry,
@@ -32,6 +33,7 @@ SETTLED_NS = 50_000_000
 could change again without getting a new timestamp.
 """
 LARGE_BYTES = 4 * 1024 * 1024
+KEY_BYTES = 16
 _OF_NOTHING = hashlib.sha256().digest()
 SHAPE_FILE_BYTES_MAX = 1024 * 1024
 _SHAPE_FILE_SIGNS = (
@@ -39,7 +41,7 @@ _SHAPE_FILE_SIGNS = (
     re.compile(rb"""\b(command|image)"?\s*[:=]"""),
 )
 
-LISTINGS_MAX, LISTED_PATHS_MAX = 16, 20_000
+LISTINGS_MAX, LISTED_PATHS_MAX = 32, 20_000
 """The size limits of the cache that is used to name the changed files in a code folder.  It holds
 up to LISTINGS_MAX folder versions, each with up to LISTED_PATHS_MAX paths.
 """
@@ -73,7 +75,7 @@ class Content(Struct, frozen=True, gc=False):
     @property
     def key(self) -> str:
         """Return the short hash that identifies the file's content in listings and snapshots."""
-        return self.digest.hex()[:32]
+        return self.digest[:KEY_BYTES].hex()
 
 
 class FolderScan(Struct, frozen=True):
@@ -90,8 +92,16 @@ class FolderScan(Struct, frozen=True):
         Cluster configuration files do not count as code.  `shapes` has the absolute paths of those
         to leave out.  Pass None to leave out every file that looks like a cluster configuration.
         """
+        entries = self.tree.entries
+        essential = [entry for entry in entries if not is_incidental(entry.path, is_code=True)]
+        if len(essential) < len(entries):
+            # `changed_between` then knows the version from before those files came.
+            self._sum_of(essential, shapes)
+        return self._sum_of(entries, shapes)
+
+    def _sum_of(self, entries: Iterable[Entry], shapes: Collection[str] | None) -> str:
         total, real = _Sum(), os.path.realpath(self.folder)
-        for entry in self.tree.entries:
+        for entry in entries:
             if not stat.S_ISREG(entry.mode):
                 total.add(entry.path, entry.mode, os.fsencode(entry.link))
                 continue
@@ -180,16 +190,41 @@ class _Sum:
         kind = stat.S_IFMT(mode) | (mode & stat.S_IXUSR)
         line = b"%s\0%o\0%s\0" % (os.fsencode(path), kind, content)
         self._total.update(line)
-        self._paths[path] = hash(line)
+        self._paths[path] = _mark_of(mode, content)
 
     def end(self) -> str:
         name = self._total.hexdigest()[:16]
-        if len(self._paths) <= LISTED_PATHS_MAX:
-            with _listings_lock:
-                _listings[name] = _listings.pop(name, self._paths)
-                if len(_listings) > LISTINGS_MAX:
-                    del _listings[next(iter(_listings))]
+        _cache_listing(name, self._paths)
         return name
+
+
+def _mark_of(mode: int, content: bytes) -> int:
+    """Hash a file's digest or a link's target, using only as much as a snapshot keeps of it."""
+    if stat.S_ISREG(mode):
+        content = content[:KEY_BYTES]
+    return hash((stat.S_IFMT(mode), mode & stat.S_IXUSR, content))
+
+
+def _cache_listing(name: str, marks: dict[str, int]) -> None:
+    if len(marks) <= LISTED_PATHS_MAX:
+        with _listings_lock:
+            _listings[name] = _listings.pop(name, marks)
+            if len(_listings) > LISTINGS_MAX:
+                del _listings[next(iter(_listings))]
+
+
+def recall_snapshot(name: str, tree: Tree, folder: str) -> None:
+    """Let `changed_between` know the version `name` of `folder`, from the tree of its snapshot."""
+    real = os.path.realpath(folder)
+    keys = {entry.path: entry.key for entry in tree.entries}
+    marks = {}
+    for entry in tree.entries:
+        if not stat.S_ISREG(entry.mode):
+            marks[entry.path] = _mark_of(entry.mode, os.fsencode(entry.link))
+        elif os.path.join(real, entry.path) not in shape_files:
+            digest = bytes.fromhex(keys[entry.link or entry.path]) or _OF_NOTHING
+            marks[entry.path] = _mark_of(entry.mode, digest)
+    _cache_listing(name, marks)
 
 
 def changed_between(old: str, new: str) -> tuple[str, ...]:

@@ -16,7 +16,7 @@ import msgspec
 
 from cluster_reconciler.executors import fingerprints, matrix_files
 from cluster_reconciler.executors.copied_files import raise_if_set
-from cluster_reconciler.executors.listings import Listing
+from cluster_reconciler.executors.listings import Listing, is_incidental
 from cluster_reconciler.executors.node.trees.listing import version_of
 from cluster_reconciler.executors.origins import PROJECT_COPY
 from cluster_reconciler.executors.synced import write_whole
@@ -88,6 +88,8 @@ class Scan(msgspec.Struct, frozen=True):
     """The monotonic time at which the scan began."""
     changed_at: float
     """The Unix time of the latest change to any of its files or folders."""
+    stamp_of_all: str
+    """Like `stamp`, but with the files of editors and file managers, as up to release 0.7.0."""
 
 
 class KnownHashes:
@@ -251,7 +253,9 @@ def _scan(
     hash_file: Callable[[bytes, str, os.stat_result], tuple[str, os.stat_result]],
     stop: threading.Event,
 ) -> Scan:
-    began, sizes, times = time.monotonic(), hashlib.sha256(), hashlib.sha256()
+    began = time.monotonic()
+    stamp = _Stamp()
+    stamp_of_all = _Stamp()
     listing: Listing = {}
     if source.is_divided:
         changed_at = 0.0
@@ -271,11 +275,26 @@ def _scan(
             elif stat.S_ISLNK(info.st_mode):
                 listing[path] = f"-> {os.readlink(full_path)}"
             if path in listing:
-                sizes.update(os.fsencode(f"{path}\0{info.st_size}\0"))
-                times.update(repr(version_of(info)).encode())
+                stamp_of_all.add(path, info)
+                if not is_incidental(path):
+                    stamp.add(path, info)
             changed_at = max(changed_at, info.st_ctime)
-    stamp = f"{STAMPED}{sizes.hexdigest()[:16]}.{times.hexdigest()[:16]}"
-    return Scan(fingerprint_of(listing), stamp, listing, began, changed_at)
+    return Scan(fingerprint_of(listing), str(stamp), listing, began, changed_at, str(stamp_of_all))
+
+
+class _Stamp:
+    """Computes `Scan.stamp` from one file after another."""
+
+    def __init__(self) -> None:
+        self._sizes = hashlib.sha256()
+        self._times = hashlib.sha256()
+
+    def add(self, path: str, info: os.stat_result) -> None:
+        self._sizes.update(os.fsencode(f"{path}\0{info.st_size}\0"))
+        self._times.update(repr(version_of(info)).encode())
+
+    def __str__(self) -> str:
+        return f"{STAMPED}{self._sizes.hexdigest()[:16]}.{self._times.hexdigest()[:16]}"
 
 
 def fingerprint_of(listing: Listing) -> str:

@@ -25,6 +25,12 @@ NOT_COUNTED = "-"
 _WHILE_OPEN = lazy_pattern(r"\.~lock\..+#|~\$.+|\..+\.(sw[m-p]|kate-swp)|\.#.+")
 """Matches the lock and swap files of LibreOffice, Microsoft Office, Vim, Kate and Emacs."""
 _BACKUP = lazy_pattern(r".+~|#.+#")
+_OF_FILE_MANAGERS = lazy_pattern(
+    r"\.DS_Store|\._.+|\.localized|Icon\r|(?i:(eh)?thumbs\.db|desktop\.ini)|\.directory"
+)
+"""Matches the files that Finder, Explorer and Dolphin leave in the folders that they show.  macOS
+puts the attributes of NAME into `._NAME` on disks that cannot hold them.
+"""
 
 Listing = dict[str, str]
 """The hash of each file and link, by its relative path."""
@@ -79,13 +85,15 @@ def _checksum(fingerprint: str, listing: Listing) -> int:
     return crc32(json.dumps([fingerprint, listing], sort_keys=True).encode())
 
 
-def is_of_an_editor(path: str, *, is_code: bool) -> bool:
-    """Return whether the file is one that an editor keeps beside the file that it edits.
+def is_incidental(path: str, *, is_code: bool = False) -> bool:
+    """Return whether an editor or a file manager keeps this file for itself.
+
+    Such files are copied and hashed like any other, but no comparison counts them.
 
     Among data, a backup counts as data, since a job that reads `data/*` gets its content too.
     """
     name = os.path.basename(path)
-    if _WHILE_OPEN.fullmatch(name):
+    if _WHILE_OPEN.fullmatch(name) or _OF_FILE_MANAGERS.fullmatch(name):
         return True
     return is_code and bool(_BACKUP.fullmatch(name))
 
@@ -93,7 +101,7 @@ def is_of_an_editor(path: str, *, is_code: bool) -> bool:
 def difference(old: Listing, new: Listing, *, is_code: bool = False) -> FolderDiff:
     """Return which files were changed, added or removed.  The returned paths are safe to print."""
     differing = {path for path, _ in old.items() ^ new.items()}
-    differing = {path for path in differing if not is_of_an_editor(path, is_code=is_code)}
+    differing = {path for path in differing if not is_incidental(path, is_code=is_code)}
     paths = sorted(path for path in differing if NOT_COUNTED not in {old.get(path), new.get(path)})
     return FolderDiff(
         changed=tuple(_shown(path) for path in paths if path in old and path in new),

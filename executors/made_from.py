@@ -29,7 +29,7 @@ from cluster_reconciler.executors.input_hashes import (
     fingerprint_of,
     stamped,
 )
-from cluster_reconciler.executors.listings import Listing
+from cluster_reconciler.executors.listings import Listing, is_incidental
 from cluster_reconciler.executors.node.trees.listing import Tree
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers import started_files
@@ -285,6 +285,8 @@ class InputUse(Struct, frozen=True, kw_only=True):
     """Whether the job read the user's own files, and not copies."""
     is_late: bool = False
     """Whether the data could not be scanned right at the job's end."""
+    results: str = ""
+    """The folder in which an earlier reconciler may have stored the listing of `fingerprint`."""
 
 
 class Fingerprinter:
@@ -379,7 +381,8 @@ class Fingerprinter:
                 has_several = source.is_of_one_task and not source.is_one_match
                 if has_several or not source.is_divided:
                     self._remember(scan.fingerprint, scan.listing or {})
-                self._by_stamp[scan.stamp] = scan.fingerprint
+                for stamp in (scan.stamp, scan.stamp_of_all):
+                    self._by_stamp[stamp] = scan.fingerprint
             return scan
         return None
 
@@ -426,7 +429,7 @@ class Fingerprinter:
         if scan.fingerprint == before or (before is None and is_older):
             return scan.fingerprint
         # A file server's clock may lag, so an old time does not excuse a rewritten file.
-        if use.is_linked and (files := self._rewritten(use.source, before, scan)):
+        if use.is_linked and (files := self._rewritten(use, scan)):
             when = "around the time when" if is_older or use.is_late else "while"
             self._warn(
                 f"{use.node}: its input {files} changed {when} it ran, so its result is stale; "
@@ -473,14 +476,40 @@ class Fingerprinter:
                 stamps = [stamp for stamp, data in self._by_stamp.copy().items() if data == new]
                 if old in stamps:
                     found[old, new] = FolderDiff()
-                elif stamps and stamps[0].split(".")[0] != old.split(".")[0]:
+                elif stamps and old.split(".")[0] not in {stamp.split(".")[0] for stamp in stamps}:
                     found[old, new] = FolderDiff(changed=("",))  # Names or sizes differ.
             elif old and new and old != new:
-                names = old.split(MIXED, 1) if MIXED in old else (old, new)
-                before, after = (self._listing(results, name) for name in names)
-                if before is not None and after is not None:
-                    found[old, new] = listings.difference(before, after, is_code=new in of_code)
+                files = self._difference(results, old, new, is_code=new in of_code)
+                if files is not None:
+                    found[old, new] = files
         return found
+
+    def _difference(
+        self, results: Sequence[str], old: str, new: str, *, is_code: bool
+    ) -> FolderDiff | None:
+        """Return the files that differ between two fingerprints, or None if that is unknown."""
+        if MIXED in old:
+            first, last = old.split(MIXED, 1)
+            while_it_ran = self._difference(results, first, last, is_code=is_code)
+            if while_it_ran != FolderDiff():
+                return while_it_ran
+            old = last  # Nothing that counts has changed under the job, but it may have since.
+        if old == new:
+            return FolderDiff()
+        before = self._listing(results, old)
+        after = self._listing(results, new)
+        if after is None:
+            return None
+        if before is not None:
+            return listings.difference(before, after, is_code=is_code)
+        # Without a stored listing, only files that have come since can be told apart.
+        if is_code:
+            paths = fingerprints.changed_between(old, new)
+            is_same = bool(paths) and all(is_incidental(path, is_code=True) for path in paths)
+        else:
+            essential = {path: data for path, data in after.items() if not is_incidental(path)}
+            is_same = old == fingerprint_of(essential)
+        return FolderDiff() if is_same else None
 
     def close(self) -> None:
         """Stop hashing input files.  A later process can resume from the hashes cached on disk."""
@@ -491,12 +520,13 @@ class Fingerprinter:
             if source.is_divided:  # The scans of single tasks leave that for later.
                 known.save()
 
-    def _rewritten(self, source: str, before: str | None, scan: Scan) -> str:
-        """Describe which files in `source` were changed or removed since its hash was `before`.
+    def _rewritten(self, use: InputUse, scan: Scan) -> str:
+        """Describe which files of the input were changed or removed since the job's start.
 
-        Return "" if none were, or just `source` if its earlier file list is unknown.
+        Return "" if none were, or just the input's path if its earlier file list is unknown.
         """
-        listing = self._listings.get(before or "")
+        source = use.source
+        listing = self._listing([use.results] if use.results else [], use.fingerprint or "")
         if listing is None or scan.listing is None:
             return source
         difference = listings.difference(listing, scan.listing)

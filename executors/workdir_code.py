@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from cluster_reconciler.executors import fingerprints
 from cluster_reconciler.executors.copied_files import matcher, run_git
-from cluster_reconciler.executors.listings import NOT_COUNTED, Listing, is_of_an_editor
+from cluster_reconciler.executors.listings import NOT_COUNTED, Listing, is_incidental
 from cluster_reconciler.executors.named_inputs import above
 from cluster_reconciler.executors.node.trees.listing import version_of
 from cluster_reconciler.executors.patterns import lazy_pattern
@@ -297,7 +297,7 @@ class _GapFinder:
             return False
         if os.path.normpath(f"{self._real}/{path}") in fingerprints.shape_files:
             return False
-        if is_of_an_editor(path, is_code=True):
+        if is_incidental(path, is_code=True):
             return False
         bare = path.removesuffix("/")
         if self._is_left_out(bare):

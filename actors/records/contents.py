@@ -15,6 +15,7 @@ from itertools import islice
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.records.format import is_inside
+from cluster_reconciler.executors.listings import is_incidental
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.messages.records import Condition, JobRecord, OutputFile
@@ -59,7 +60,7 @@ def with_contents(job: JobRecord, folder: str, mask: Callable[[str], str] = str)
                     left -= info.st_size
                 is_sampled |= is_large
                 content = _hash(entry.path, info.st_size, samples=is_large)
-                if path.isprintable() and _INCIDENTAL.isdisjoint(path.split("/")):
+                if _is_listed(path):
                     files.append(OutputFile(path, info.st_size, content, _stamp(info)))
             digest.update(ascii((path, content)).encode())
         inode = os.stat(folder).st_ino
@@ -70,6 +71,11 @@ def with_contents(job: JobRecord, folder: str, mask: Callable[[str], str] = str)
     listed = tuple(file for file in files[:LISTED_MAX] if mask(file.path) == file.path)
     total = _short(digest.hexdigest(), is_sampled=is_sampled)
     return replace(job, files=total, listed=listed, file_count=count, inode=inode)
+
+
+def _is_listed(path: str) -> bool:
+    is_from_use = is_incidental(path) or not _INCIDENTAL.isdisjoint(path.split("/"))
+    return path.isprintable() and not is_from_use
 
 
 def is_untouched(folder: str, job: JobRecord) -> bool:
@@ -101,12 +107,13 @@ class ContentChecker:
 
     def condition(self, folder: str, job: JobRecord) -> Condition:
         """Return whether `folder` has the files that the job produced.  Added files are ignored."""
+        listed = [file for file in job.listed if not is_incidental(file.path)]  # Old records.
         try:
             found: _Suspects = []
-            for file in job.listed:
+            for file in listed:
                 with suppress(FileNotFoundError, NotADirectoryError):
                     found.append((file, os.stat(f"{folder}/{file.path}")))
-            if job.listed and not found and not (job.file_count and _count(folder)):
+            if listed and not found and not (job.file_count and _count(folder)):
                 return "gone"
             if any(i.st_size != file.size or not stat.S_ISREG(i.st_mode) for file, i in found):
                 return "edited"
@@ -116,7 +123,7 @@ class ContentChecker:
             return "gone"
         except (OSError, ValueError):
             return "unchecked"
-        return "partial" if len(found) < len(job.listed) and rest != "edited" else rest
+        return "partial" if len(found) < len(listed) and rest != "edited" else rest
 
     def _read(self, folder: str, job: JobRecord, suspects: _Suspects) -> Condition:
         if self._left_s <= 0 or not all(is_inside(file.path) for file, _ in suspects):

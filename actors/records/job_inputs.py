@@ -144,10 +144,11 @@ class JobInputs:
         self._copies[machine] = given.inputs
         return given
 
-    def at_end(self, node: ManagedNode, life: Life, job: JobRecord) -> None:
+    def at_end(self, node: ManagedNode, life: Life, job: JobRecord, results: str) -> None:
         """Recheck a job's input data after the job exits, and update the hashes in its record.
 
-        Data that is slow to scan is checked in the background, for many jobs at once.
+        Data that is slow to scan is checked in the background, for many jobs at once.  `results` is
+        the folder of the job's records, or "".
         """
         if self._checked.get(node.attempt) == life.number:
             return
@@ -171,6 +172,7 @@ class JobInputs:
                 fingerprint=before,
                 since=self._to_wall_time(since),
                 is_linked=is_linked,
+                results=results,
             )
             scan = self._fingerprinter.scan(files, WAIT_S, may_reuse=True)
             if scan and scan.began >= ended:

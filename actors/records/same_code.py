@@ -14,8 +14,8 @@ from pathlib import Path
 
 import msgspec
 
-from cluster_reconciler.executors import copied_files, fingerprints
-from cluster_reconciler.executors.listings import is_of_an_editor
+from cluster_reconciler.executors import code, copied_files, fingerprints, snapshot_store
+from cluster_reconciler.executors.listings import is_incidental
 from cluster_reconciler.executors.node.keeper.logs import write_atomically
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers import started_files
@@ -47,6 +47,7 @@ class SameCode:
 
     def __init__(self, file: Path | None, *, is_resumed: bool, writes: bool = True) -> None:
         self._file = file if writes else None
+        self._snapshots = file and file.parent
         self._lock = threading.RLock()
         self._record = _FingerprintHistory(None) if is_resumed else None
         if file is not None and is_resumed:
@@ -83,8 +84,21 @@ class SameCode:
         `old` and `latest` are the hashes of those versions.  The result is empty if the changes are
         unknown.
         """
+        return tuple(p for p in self._differing(old, latest) if not is_incidental(p, is_code=True))
+
+    def _differing(self, old: str, latest: str) -> tuple[str, ...]:
         successors = self._record.successors if self._record else {}
-        return fingerprints.changed_between(successors.get(old, old), latest)
+        paths = fingerprints.changed_between(successors.get(old, old), latest)
+        return paths or fingerprints.changed_between(old, latest)
+
+    def _recall(self, old: str, folder: str) -> None:
+        """Read which files the version `old` had, which another process may have hashed."""
+        if self._snapshots is None:
+            return
+        snapshot = str(self._snapshots / f"{old}{code.SUFFIX}")
+        if self._file or snapshot_store.has(snapshot):  # Reading an older archive converts it.
+            with suppress(ProviderError):  # A plain service has no snapshot.
+                fingerprints.recall_snapshot(old, code.saved_tree(snapshot), folder)
 
     def is_same(self, old: str, latest: str, folder: str) -> bool:
         """Return whether the code in `folder` is unchanged, given its earlier hash `old` and its
@@ -96,10 +110,12 @@ class SameCode:
             record = self._record or _FingerprintHistory(None)
             if latest in {old, record.successors.get(old)}:
                 return True
+            if not self._differing(old, latest):
+                self._recall(old, folder)
             # A file was edited before it became a shape file.
             real = os.path.realpath(folder)
-            changed = {os.path.join(real, path) for path in self.changed_between(old, latest)}
-            edited = {path for path in changed if not is_of_an_editor(path, is_code=True)}
+            changed = {os.path.join(real, path) for path in self._differing(old, latest)}
+            edited = {path for path in changed if not is_incidental(path, is_code=True)}
             if changed and edited.issubset(record.shape_files or ()):
                 self._keep(record, [(old, latest)])
                 return True

@@ -96,6 +96,10 @@ def test_replacing_a_node_that_never_ran_does_not_count_as_a_restart():
     assert (world.states, world.status("g-0").restarts) == ({"g-0": "starting"}, 0)
 
 
+def end_setups_of_pools(world):
+    world.exit(*(node for node in world.running if ".pool" in node))
+
+
 @pytest.mark.parametrize(
     ("before", "after"),
     [
@@ -114,14 +118,15 @@ def test_other_supervision_restarts_only_unfinished_jobs_and_no_later_step(befor
         return job(**keys), job("done", **keys), job("later", after=("done",))
 
     world = World(*groups(before))
-    world.run(5)
+    end_setups_of_pools(world)
     world.exit("g-0", "done-0", "done-1")
     world.exit("later-0")
 
     world.change(*groups(after))
     world.run(5)
+    end_setups_of_pools(world)
 
-    assert set(world.running) - {"g.pool-0", "g.pool-1"} == {"g-1"}
+    assert set(world.running) == {"g-1"}
     assert {world.states[name] for name in ("g-0", "done-0", "later-0")} == {"succeeded"}
     assert world.node("g-1").record.desired.boot == groups(after)[0].boot
 

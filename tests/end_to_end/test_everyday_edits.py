@@ -65,6 +65,23 @@ def test_an_edited_cell_also_shows_while_the_run_is_up(user):
     user("down")
 
 
+@pytest.mark.process
+def test_explorers_file_among_a_matrix_of_files_leaves_the_later_step_current(user):
+    Path("cluster.toml").write_text(
+        '[groups.t]\nmatrix.x = { files = "texts/*" }\ncommand = "cp $x out"\noutputs = ["out"]\n'
+        '[groups.sum]\nafter = ["t"]\nrestart = "never"\ncommand = "true"\n'
+    )
+    Path("texts").mkdir()
+    Path("texts/a").touch()
+    user("up")
+
+    Path("texts/Thumbs.db").touch()
+    assert "stale" not in user("results --all")
+
+    Path("texts/b").touch()
+    assert "t has no task yet for texts/b;" in user("results --all")
+
+
 def test_runs_keep_their_order_and_their_own_times_after_the_clock_was_set_back(monkeypatch):
     now = time.time_ns()
     ends = {"fast": now + TWO_DAYS_NS, "right": now, "slow": now - 10 * TWO_DAYS_NS}

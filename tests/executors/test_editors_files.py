@@ -1,18 +1,28 @@
-"""The files that editors keep beside an open file are no change of code or data."""
+"""The files that editors and file managers keep for themselves are no change of code or data."""
 
+import os
+import threading
 from contextlib import closing
+from datetime import UTC, datetime
 
 import pytest
+from msgspec.structs import replace
 
+from cluster_reconciler.actors.records.contents import ContentChecker, with_contents
 from cluster_reconciler.actors.records.same_code import SameCode
-from cluster_reconciler.executors.made_from import Fingerprinter, Sources
+from cluster_reconciler.executors import code, fingerprints
+from cluster_reconciler.executors.input_hashes import InputFiles, stamped
+from cluster_reconciler.executors.made_from import Fingerprinter, InputUse, Sources
+from cluster_reconciler.messages.records import MIXED, Fingerprints, JobRecord, OutputFile
+from cluster_reconciler.messages.verdicts import FolderDiff
 
 LOCKS = ".~lock.rows.csv#", "~$rows.xlsx", ".train.py.swp", ".#train.py"
 BACKUPS = "rows.csv~", "#rows.csv#"
-OTHERS = "uv.lock", "radar.swp", "a~b"
+OTHERS = "uv.lock", "radar.swp", "a~b", "thumbs.dbf", "my.directory", "_.py"
+OF_FILE_MANAGERS = ".DS_Store", "._train.py", "Thumbs.db", "Desktop.ini", ".directory", "Icon\r"
 
 
-@pytest.mark.parametrize("name", [*LOCKS, *BACKUPS, *OTHERS])
+@pytest.mark.parametrize("name", [*LOCKS, *OF_FILE_MANAGERS, *BACKUPS, *OTHERS])
 def test_a_lock_never_counts_and_a_backup_counts_only_as_data(tmp_path, monkeypatch, name):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     folder = tmp_path / "project"
@@ -28,6 +38,124 @@ def test_a_lock_never_counts_and_a_backup_counts_only_as_data(tmp_path, monkeypa
         found = fingerprinter.differences([], [(old, new)])
 
     assert bool(found[old.code, new.code].removed) == (name in OTHERS)
-    assert bool(found[old.inputs["data"], new.inputs["data"]].removed) == (name not in LOCKS)
+    assert bool(found[old.inputs["data"], new.inputs["data"]].removed) == (
+        name in (*BACKUPS, *OTHERS)
+    )
     is_same_for_apply = SameCode(None, is_resumed=False).is_same(old.code, new.code, str(folder))
     assert is_same_for_apply == (name not in OTHERS)
+
+
+@pytest.fixture
+def project(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    folder = tmp_path / "project"
+    (folder / "below").mkdir(parents=True)
+    (folder / "train.py").write_text("first")
+    (folder / "empty").touch()
+    (folder / "link").symlink_to("train.py")
+    os.link(folder / "train.py", folder / "twin.py")
+    return folder
+
+
+def put(path, text):
+    """Write the file, or remove it if `text` is None."""
+    path.unlink(missing_ok=True)
+    if text is not None:
+        path.write_text(text)
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+@pytest.mark.parametrize(("then", "now"), [(None, "a"), ("a", "b"), ("a", None)])
+def test_a_later_process_tells_finders_file_from_an_edit_by_the_snapshot(
+    project, tmp_path, monkeypatch, then, now, is_edited
+):
+    put(project / ".DS_Store", then)
+    old = code.fingerprint_in(code.snapshot(project, tmp_path / "store.code"))
+    monkeypatch.setattr(fingerprints, "_listings", {})
+    same_code = SameCode(tmp_path / "store.code/same-code.json", is_resumed=True, writes=False)
+
+    put(project / ".DS_Store", now)
+    put(project / "empty", "edit" if is_edited else "")
+    latest = code.fingerprint(project)
+
+    assert same_code.is_same(old, latest, str(project)) != is_edited
+    assert same_code.changed_between(old, latest) == ("empty",) * is_edited
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_a_result_without_listings_outlasts_finders_file_but_no_edit(
+    project, monkeypatch, is_edited
+):
+    sources = Sources(copy=str(project), inputs={"data": str(project)})
+    with closing(Fingerprinter()) as earlier:
+        old = earlier.now(sources, wait_s=None)
+    stamp = stamped(InputFiles(str(project)), threading.Event()).fingerprint
+    monkeypatch.setattr(fingerprints, "_listings", {})
+
+    put(project / "below/.DS_Store", "a")
+    if is_edited:
+        put(project / "empty", "edit")
+    with closing(Fingerprinter()) as later:
+        new = later.now(sources, wait_s=None)
+        found = later.differences([], [(old, new), (Fingerprints(inputs={"data": stamp}), new)])
+
+    data = new.inputs["data"]
+    for pair in (old.code, new.code), (old.inputs["data"], data), (stamp, data):
+        assert (found.get(pair) == FolderDiff()) != is_edited
+
+
+@pytest.mark.parametrize("changed", [(), ("empty",)])
+def test_an_input_that_only_finder_changed_under_a_job_is_still_compared(project, changed):
+    sources = Sources(inputs={"data": str(project)})
+    with closing(Fingerprinter()) as fingerprinter:
+        seen = []
+        for text in "ab":
+            put(project / ".DS_Store", text)
+            seen.append(fingerprinter.now(sources, wait_s=None).inputs["data"])
+        mixed = MIXED.join(seen)
+
+        for name in changed:
+            put(project / name, "edit")
+        new = fingerprinter.now(sources, wait_s=None)
+        found = fingerprinter.differences([], [(Fingerprints(inputs={"data": mixed}), new)])
+
+    assert found[mixed, new.inputs["data"]] == FolderDiff(changed)
+
+
+@pytest.mark.parametrize("now", ["longer", None])
+def test_outputs_stay_intact_although_an_old_record_lists_explorers_file(project, now):
+    put(project / "Thumbs.db", "a")
+    job = with_contents(JobRecord(id="1", group="t", node="t-0", outcome="succeeded"), str(project))
+    old = replace(job, listed=(*job.listed, OutputFile("Thumbs.db", 1, "hash", 0)))
+
+    put(project / "Thumbs.db", now)
+
+    assert "Thumbs.db" not in [file.path for file in job.listed]
+    assert ContentChecker().condition(str(project), old) == "intact"
+
+
+@pytest.mark.parametrize(("name", "warnings"), [(".DS_Store", 0), ("empty", 1)])
+def test_after_a_takeover_finders_file_is_no_change_under_a_running_job(
+    project, tmp_path, name, warnings
+):
+    put(project / ".DS_Store", "a")
+    results = str(tmp_path / "results")
+    os.makedirs(f"{results}/listings")
+    with closing(Fingerprinter()) as earlier:
+        given = earlier.now(Sources(inputs={"data": str(project)}), wait_s=None)
+        earlier.keep(results, given)
+    use = InputUse(
+        node="t-0",
+        source=str(project),
+        fingerprint=given.inputs["data"],
+        since=datetime.fromtimestamp(0, UTC),
+        is_linked=True,
+        results=results,
+    )
+
+    put(project / name, "other")
+    said = []
+    with closing(Fingerprinter(said.append)) as later:
+        recorded = later.after_job(use, later.scan(InputFiles(str(project)), None))
+
+    assert len(said) == recorded.count(MIXED) == warnings

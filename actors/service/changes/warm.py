@@ -22,6 +22,7 @@ from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import listed
 from cluster_reconciler.decider.state import is_live, lifecycle_of
 from cluster_reconciler.executors import code, fingerprints
+from cluster_reconciler.executors.listings import is_incidental
 from cluster_reconciler.executors.patterns import lazy_pattern
 from cluster_reconciler.executors.providers.process.sessions import INHERITED, NEVER_INHERITED
 from cluster_reconciler.executors.redaction import handed_over
@@ -115,9 +116,10 @@ def run_again(desired: DesiredShape, new: LoadedShape, request: Again) -> tuple[
             now = group.boot
             files = node.life.code, shape.code.get(served_by(group.group_id), "")
             before, after = map(code.fingerprint_in, files)
-            edited = fingerprints.changed_between(before, after)
+            differing = fingerprints.changed_between(before, after)
+            edited = [path for path in differing if not is_incidental(path, is_code=True)]
             why = why_set_up(job.setup, group.shape.options.get(COPY, ""), edited)
-            if before != after and not edited:
+            if before != after and not differing:
                 why = "it is not known which files were edited"
             had = node.life.set_up, old.env, old.env_file
             has = job.setup_key, now.env, now.env_file

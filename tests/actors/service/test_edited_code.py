@@ -212,7 +212,7 @@ def test_resuming_a_killed_run_warns_that_a_running_task_still_has_the_old_code(
 
     write_sweep(user, "b", "new")
 
-    assert "were edited, but t-0 got the old code" in user("up -d")
+    assert "were edited (train.sh), but t-0 got the old code" in user("up -d")
     assert ran(user) == ["b-old"]
     user("down")
 
