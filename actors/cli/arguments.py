@@ -125,6 +125,7 @@ class Options(argparse.Namespace):
     sort: list[str] | None  # results
     columns: list[str] | None
     mean_over: list[str] | None
+    top: int | None = None
     descending: bool
     csv: bool
 
@@ -420,7 +421,8 @@ def _add_running(verb: _AddVerb, data: Parser) -> None:
     for new in logs, events:
         new.add_argument("-f", "--follow", action="store_true", help="keep printing until Ctrl-C")
         new.add_argument("-n", "--tail", type=count, metavar="N", help="only the last N lines")
-    _add_results(of_run("results", "show a table of the jobs' numbers", "--sort loss", *nodes))
+    rows = nodes[0], "nodes, groups, or settings such as lr=0.1"
+    _add_results(of_run("results", "show a table of the jobs' numbers", "--sort loss", *rows))
     add = waits(of_run("apply", "change a run to match a file", "new.toml", *file)).add_argument
     add("-y", "--yes", action="store_true", help="do not ask")
     add("--dry-run", action="store_true", help="only show the plan")
@@ -474,6 +476,7 @@ def _add_results(parser: Parser) -> None:
     add("-a", "--all", action="store_true", help="compare all runs of this project")
     more("--sort", metavar="COLUMN", help="sort by it, the smallest first; repeat to break ties")
     add("--descending", action="store_true", help="with --sort: the largest first")
+    add("--top", type=positive, metavar="N", help="only the first N rows, after any sorting")
     more("--columns", metavar="A,B", help="show only these, such as loss.min; wildcards work")
     more("--mean-over", metavar="SETTING", help="merge rows that differ only in it, such as seed")
     add("--csv", action="store_true", help="print the table as CSV")

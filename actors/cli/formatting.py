@@ -60,7 +60,7 @@ def node_lines(
     the last one counts the nodes that do not fit.
     """
     shown = in_display_order(nodes)[:height]
-    cells = [node_cells(node, now) for node in shown]
+    cells = [node_cells(node, now, with_values=True) for node in shown]
     return styled_lines(aligned(COLUMNS, cells), shown, len(nodes), height)
 
 
@@ -126,15 +126,17 @@ def _display_order(node: NodeStatus) -> int:
     return 2 if events.state_word(node) == "running" else 1
 
 
-def node_cells(node: NodeStatus, now: datetime) -> tuple[str, ...]:
-    """Return the node's cell for each of `COLUMNS`."""
+def node_cells(node: NodeStatus, now: datetime, *, with_values: bool) -> tuple[str, ...]:
+    """Return the node's cell for each of `COLUMNS`.  `with_values` adds settings to its name."""
     age = "-" if node.started_at is None else _seconds(now - node.started_at)
     if node.result or node.phase == "queued":
         age = _seconds(node.duration) if node.duration else "-"
     waits = events.waits_for(node)
     if waits and node.until is not None:
         waits += f", at most {_seconds(node.until - now)}"
-    name = f"{node.node} {shortened(row_text(node.values), 40)}".strip()
+    name: str = node.node
+    if with_values and node.values:
+        name += f" {shortened(row_text(node.values), 40)}"
     return joined_lines(name), _state(node), str(node.restarts), age, joined_lines(waits)
 
 

@@ -102,6 +102,19 @@ def _is_terminal(stream: TextIO) -> bool:
     return stream.isatty() and os.environ.get("TERM", "") not in {"", "dumb", "unknown"}
 
 
+def terminal_width(stream: TextIO) -> int | None:
+    """Return the width that tables on the stream should fit, or None if it is no terminal."""
+    if not _is_terminal(stream):
+        return None
+    columns = os.environ.get("COLUMNS", "")  # This is how a controller learns the user's width.
+    if columns.isdecimal() and int(columns):
+        return int(columns)
+    try:
+        return os.get_terminal_size(stream.fileno()).columns or 80
+    except (OSError, ValueError):
+        return 80
+
+
 def is_in_background(descriptor: int) -> bool:
     """Return whether this process is a background job of the terminal, as after `&`.
 

@@ -35,6 +35,7 @@ from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.matrix import row_text
 
 if TYPE_CHECKING:
+    from cluster_reconciler.actors.cli.columns import Fitted
     from cluster_reconciler.actors.control.run_dir.summaries import JobRow
 
 ROWS_MAX = 20
@@ -47,18 +48,30 @@ table merges its rows.
 """
 
 NUMBERS_MAX, NOTES_MAX = 5, 5
-"""The most metrics, and notes on them, in the table at the end of a run."""
+"""The most metrics in a pipe, and the most notes on them, in the table at the end of a run."""
+
+SEE_NODE = "see `status NODE`"
+SEE_RESULTS = "see `results`"
+"""Where the columns are that a table of nodes has no room for."""
 
 _COLUMNS = ("NODE", "STATE", "EXIT CODE", "DURATION", "OUTPUTS")
+_Rows = Sequence[Sequence[NodeView]]
+_Metrics = Mapping[str, Mapping[str, float]]
 
 
 def result_lines(
-    status: RunStatus, *, condensed: bool = True, numbers: Mapping[str, "JobRow"] | None = None
+    status: RunStatus,
+    *,
+    condensed: bool = True,
+    numbers: Mapping[str, "JobRow"] | None = None,
+    width: int | None = None,
+    others: Sequence[NodeView] = (),
 ) -> Iterator[str]:
     """Yield the lines of a table of the jobs, with the cause below each failed job.
 
     With `condensed`, similar jobs share a row if there are more than `ROWS_MAX` jobs.  `numbers`
-    has the jobs' metrics, by node name.
+    has the jobs' metrics, by node name.  `width` is that of the terminal, if there is one.
+    `others` are the nodes of a neighbouring table, whose settings are compared too.
     """
     jobs = jobs_of(status)
     rows = _alike(jobs) if condensed and len(jobs) > ROWS_MAX else [[node] for node in jobs]
@@ -68,23 +81,62 @@ def result_lines(
         columns.insert(2, "PROVIDER")
         for row, row_cells in zip(rows, cells, strict=True):
             row_cells.insert(2, printable(_providers_of(row)))
-    for name, values in islice(by_metric(numbers or {}).items(), NUMBERS_MAX):
-        columns.insert(-1, printable(name))
-        for row, row_cells in zip(rows, cells, strict=True):
-            row_cells.insert(-1, range_text(values[n.node] for n in row if n.node in values))
-    if any(len(row) == 1 and row[0].values for row in rows):
-        columns.insert(1, "VALUES")
-        for row, row_cells in zip(rows, cells, strict=True):
-            row_cells.insert(1, printable(row_text(row[0].values if len(row) == 1 else {})) or "-")
-    heading, *lines = aligned(columns, cells).split("\n")
+    metrics = by_metric(numbers or {})
+    if width is None:
+        heading, *lines = _whole_table(rows, columns, cells, metrics)
+        below = []
+    else:
+        table = _fitted_table(rows, columns, cells, metrics, width, others)
+        heading, *lines = table.lines
+        below = table.below
     yield heading
     causes = RepeatedCauses()
     for row, line in zip(rows, lines, strict=True):
         yield line
         yield from (printable(f"    {note}") for note in _below_row(row, causes))
+    yield from below
     yield from map(printable, _notes_on(jobs, numbers or {}))
     with_remarks = not condensed or is_controller()
     yield from map(printable, stale_lines(jobs, unlisted_in(status), with_remarks=with_remarks))
+
+
+def _whole_table(
+    rows: _Rows, columns: list[str], cells: list[list[str]], metrics: _Metrics
+) -> list[str]:
+    """Add the first numbers and the settings to the table, and return its lines for a pipe."""
+    for name, values in islice(metrics.items(), NUMBERS_MAX):
+        columns.insert(-1, printable(name))
+        for row, row_cells in zip(rows, cells, strict=True):
+            row_cells.insert(-1, range_text(values[n.node] for n in row if n.node in values))
+    if any(map(_settings_of, rows)):
+        columns.insert(1, "VALUES")
+        for row, row_cells in zip(rows, cells, strict=True):
+            row_cells.insert(1, printable(row_text(_settings_of(row))) or "-")
+    return aligned(columns, cells).split("\n")
+
+
+def _fitted_table(
+    rows: _Rows,
+    headings: list[str],
+    cells: list[list[str]],
+    metrics: _Metrics,
+    width: int,
+    others: Sequence[NodeView],
+) -> "Fitted":
+    from cluster_reconciler.actors.cli import columns  # noqa: PLC0415  # only for a terminal
+
+    roles = {"OUTPUTS": columns.Role.NOTE} if len(rows) == 1 else {}
+    settings = [*map(_settings_of, rows)]
+    table = columns.node_columns(headings, cells, settings, roles, [n.values for n in others])
+    for name, values in metrics.items():
+        of_rows = ([values[n.node] for n in row if n.node in values] for row in rows)
+        texts = [range_text(numbers, keeps_integers=True) for numbers in of_rows]
+        table.insert(-1, columns.Column(printable(name), texts, columns.Role.NUMBER))
+    return columns.fit(table, width, SEE_RESULTS if metrics else SEE_NODE)
+
+
+def _settings_of(row: Sequence[NodeView]) -> Mapping[str, str]:
+    return row[0].values if len(row) == 1 else {}
 
 
 def _below_row(row: Sequence[NodeView], causes: RepeatedCauses) -> Iterator[str]:
@@ -100,9 +152,9 @@ def _below_row(row: Sequence[NodeView], causes: RepeatedCauses) -> Iterator[str]
         yield note
 
 
-def result_text(status: RunStatus) -> str:
+def result_text(status: RunStatus, width: int | None = None) -> str:
     """Return the table of jobs, followed by a line that counts them by state."""
-    lines = result_lines(status, numbers=_numbers_of(status))
+    lines = result_lines(status, numbers=_numbers_of(status), width=width)
     jobs = jobs_of(status)
     last = tally((node.state for node in jobs), count_incomplete(jobs, status.groups))
     return "\n".join([*lines, *_mixed_software(status), last])
@@ -141,10 +193,12 @@ def by_metric(numbers: Mapping[str, "JobRow"]) -> dict[str, dict[str, float]]:
     return metrics
 
 
-def range_text(values: Iterable[float]) -> str:
+def range_text(values: Iterable[float], *, keeps_integers: bool = False) -> str:
     """Format the lowest and the highest value, such as "0.2 to 0.5", or "-" if there is none."""
     ordered = sorted(values, key=lambda value: (isnan(value), value))
-    return " to ".join(dict.fromkeys(f"{n:.6g}" for n in ordered[:1] + ordered[-1:])) or "-"
+    ends = ordered[:1] + ordered[-1:]
+    texts = (str(n) if keeps_integers and isinstance(n, int) else f"{n:.6g}" for n in ends)
+    return " to ".join(dict.fromkeys(texts)) or "-"
 
 
 def _notes_on(jobs: Sequence[NodeView], numbers: Mapping[str, "JobRow"]) -> Iterator[str]:

@@ -165,11 +165,17 @@ class AsyncCluster:
         descending: bool = False,
         columns: str | Sequence[str] = (),
         mean_over: str | Sequence[str] = (),
+        top: int | None = None,
     ) -> "ResultTable":
         """Return the jobs' table of results, even after `close`."""
         return await _in_thread(
             lambda: self.sync.results(
-                *names, sort=sort, descending=descending, columns=columns, mean_over=mean_over
+                *names,
+                sort=sort,
+                descending=descending,
+                columns=columns,
+                mean_over=mean_over,
+                top=top,
             )
         )
 

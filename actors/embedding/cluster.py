@@ -171,10 +171,11 @@ class Cluster(RunningCluster):
         descending: bool = False,
         columns: str | Sequence[str] = (),
         mean_over: str | Sequence[str] = (),
+        top: int | None = None,
     ) -> "ResultTable":
         """Return the jobs' table of results, as `Run.results` does, even after `close`."""
         return reader_of(self).results(
-            *names, sort=sort, descending=descending, columns=columns, mean_over=mean_over
+            *names, sort=sort, descending=descending, columns=columns, mean_over=mean_over, top=top
         )
 
     def logs(

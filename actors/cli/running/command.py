@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import DONE, LEFT_OR_DIED
-from cluster_reconciler.actors.cli.output import Output, as_json, harmless
+from cluster_reconciler.actors.cli.output import Output, as_json, harmless, terminal_width
 from cluster_reconciler.actors.cli.running import tables
 from cluster_reconciler.actors.cli.running.fitting import fitted, shortened
 from cluster_reconciler.actors.cli.running.reporting import (
@@ -43,7 +43,7 @@ from cluster_reconciler.actors.control.api.stale_jobs import stale_lines
 from cluster_reconciler.actors.control.client import selection
 from cluster_reconciler.actors.control.client.live import LookUp, reader_of
 from cluster_reconciler.actors.control.client.run import Run, connection_of
-from cluster_reconciler.actors.control.client.tables import all_results
+from cluster_reconciler.actors.control.client.tables import all_results, needed_for
 from cluster_reconciler.actors.control.client.teardown import keeps_trying
 from cluster_reconciler.actors.control.client.waiting import kept_lines, why_held
 from cluster_reconciler.actors.control.errors import ControlError, NotUp, RequestRefused
@@ -147,7 +147,8 @@ def status(options: Options, output: Output) -> int:
     while True:
         is_node = bool(words) and [node.node for node in current.nodes] == words
         of_node = partial(tables.node_lines, verbose=options.verbose > 0)
-        text = "\n".join(of_node(current) if is_node else tables.status_lines(current))
+        of_run = partial(tables.status_lines, width=terminal_width(sys.stdout))
+        text = "\n".join(of_node(current) if is_node else of_run(current))
         news = watched_part(current)
         if redraws:
             width, height = shutil.get_terminal_size()
@@ -221,7 +222,7 @@ def events(options: Options, output: Output) -> int:
 @reported
 def results(options: Options, output: Output) -> int:
     """Print the table of job results.  Failed jobs do not affect the exit code."""
-    from cluster_reconciler.actors.cli.running.result_table import as_csv, as_text
+    from cluster_reconciler.actors.cli.running.result_table import as_csv, as_fitted, as_text
 
     if options.csv and options.json:
         raise RequestRefused("--csv with --json: expected one of the two")
@@ -236,16 +237,28 @@ def results(options: Options, output: Output) -> int:
         [name for text in given or () for name in text.split(",")]
         for given in (options.columns, options.mean_over)
     )
-    if columns and not (options.csv or options.json):  # Programs get only what they ask for.
-        columns += options.sort or ()
+    width = None
+    if not (options.csv or options.json):  # Programs get only what they ask for.
+        width = terminal_width(sys.stdout)
+        if columns:
+            columns += options.sort or ()
     table = table_of(
-        *names, sort=options.sort, descending=options.descending, columns=columns, mean_over=over
+        *names,
+        sort=options.sort,
+        descending=options.descending,
+        columns=columns,
+        mean_over=over,
+        top=None if width else options.top,
     )
     output.inform_escaped(*table.warnings)
     if options.json:
         output.data(as_json(table.without_nan()))
+    elif options.csv:
+        output.data(as_csv(table))
+    elif width:
+        output.data(as_fitted(table, width, needed_for(options.sort, columns), options.top))
     else:
-        output.data(as_csv(table) if options.csv else as_text(table))
+        output.data(as_text(table))
     output.inform_escaped(*table.mixed_software)
     if table.spent:
         output.inform_escaped(f"the run has spent about {shares_text(table.spent)}")

@@ -41,7 +41,7 @@ def fitted(text: str, status: RunStatus, width: int, height: int) -> list[str]:
         jobs = (job for job in jobs_of(status) if job.state in states)
         short = _counting(status, jobs, examples, is_tight=True)
         if len(short.nodes) < len(status.nodes):
-            lines = _wrapped("\n".join(tables.status_lines(short)), width)
+            lines = _wrapped("\n".join(tables.status_lines(short, width)), width)
             counts = _wrapped("\n".join(tables.unlisted_lines(short)), width)
     if len(lines) < height:
         return lines

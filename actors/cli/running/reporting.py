@@ -1,11 +1,12 @@
 """Prints the progress, results and errors of the subcommands for a running cluster."""
 
+import sys
 from collections.abc import Callable
 from functools import wraps
 
 from cluster_reconciler.actors.cli import exit_codes, results
 from cluster_reconciler.actors.cli.arguments import Options, Verb
-from cluster_reconciler.actors.cli.output import Output, as_json
+from cluster_reconciler.actors.cli.output import Output, as_json, terminal_width
 from cluster_reconciler.actors.cli.running import tables
 from cluster_reconciler.actors.control import errors
 from cluster_reconciler.actors.control.api.costs import budget_advice
@@ -84,14 +85,22 @@ def print_report(text: str, options: Options, output: Output) -> None:
 
     A foreground `run` subcommand prints it on stderr instead, because stdout has the job's output.
     """
-    if options.verb == "run" and not options.detach:
+    if _reports_on_stderr(options):
         output.inform(text, fit=False)
     else:
         output.data(text)
 
 
+def _reports_on_stderr(options: Options) -> bool:
+    return options.verb == "run" and not options.detach
+
+
+def _report_width(options: Options) -> int | None:
+    return terminal_width(sys.stderr if _reports_on_stderr(options) else sys.stdout)
+
+
 def _print_results(status: RunStatus, options: Options, output: Output) -> None:
-    table = [results.result_text(status)] if status.run.jobs else []
+    table = [results.result_text(status, _report_width(options))] if status.run.jobs else []
     print_report("\n".join([*table, *tables.cost_lines(status)]), options, output)
     output.inform_escaped(*results.comparison_hints(status), *tables.warm_lines(status))
 
@@ -113,7 +122,8 @@ def _print_late(status: RunStatus, options: Options, output: Output) -> None:
     late.sort(key=lambda node: (node.error is None, node.state == "queued"))
     print_report(tables.headline(status), options, output)
     if late:
-        print_report("\n".join(tables.nodes_lines(late[:NAMED_MAX], status.at)), options, output)
+        lines = tables.nodes_lines(late[:NAMED_MAX], status.at, width=_report_width(options))
+        print_report("\n".join(lines), options, output)
     if len(late) > NAMED_MAX:
         print_report(f"and {len(late) - NAMED_MAX} more", options, output)
     output.inform_escaped(*tables.warning_lines(status))

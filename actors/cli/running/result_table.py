@@ -1,4 +1,4 @@
-"""The table of `results` for a terminal, and for a spreadsheet."""
+"""The table of `results` for a terminal, a pipe and a spreadsheet."""
 
 import csv
 import io
@@ -17,8 +17,39 @@ _Format = tuple[str, Callable[[float], str], str]
 
 
 def as_text(table: ResultTable) -> str:
-    """Format the table for a terminal.  Numbers are rounded, and the columns `commit`, `cost` and
-    `note` are omitted if they are empty.
+    """Format the table for a pipe, with all columns that are in use."""
+    columns, rows = _texts(table)
+    return aligned([*map(printable, columns)], rows)
+
+
+def as_fitted(table: ResultTable, width: int, named: Sequence[str], top: int | None = None) -> str:
+    """Format the table for a terminal.  The columns that match a `named` pattern always stay.
+
+    Only the `top` rows are shown, but a setting that sets them apart from the rest keeps its place.
+    """
+    from cluster_reconciler.actors.cli.columns import Column, Role, fit, rounded  # noqa: PLC0415
+
+    roles = dict.fromkeys(table.settings, Role.SETTING) | dict.fromkeys(table.numbers, Role.NUMBER)
+    roles |= {name: Role.NAMED for pattern in named for name in table.matching(pattern)}
+    # Without its age, an old number would pass for a current one.
+    keys = table.columns[0], "node", "state", table.age
+    roles |= dict.fromkeys(filter(None, keys), Role.KEY) | {"note": Role.NOTE}
+    names, rows = _texts(table)
+    columns = []
+    for index, name in enumerate(names):
+        cells = [row[index] for row in rows]
+        if any(isinstance(row[name], str) for row in table.rows):  # Floats are rounded already.
+            cells = rounded(cells)
+        shown = cells[:top]
+        role = roles.get(name, Role.DETAIL)
+        columns.append(Column(printable(name), shown, role, cells[len(shown) :]))
+    fitted = fit(columns, width, "--csv has all")
+    return "\n".join([*fitted.lines, *fitted.below])
+
+
+def _texts(table: ResultTable) -> tuple[list[str], list[tuple[str, ...]]]:
+    """Return the names of the columns, and the rows as text.  Numbers are rounded, and the columns
+    `commit`, `cost` and `note` are omitted if they are empty.
     """
     table = table.with_moves_as_notes()
     optional = "commit", "cost", "note", *filter(None, [table.age])
@@ -28,7 +59,7 @@ def as_text(table: ResultTable) -> str:
     formats = [
         (name, special.get(name, "%.6g".__mod__), "" if name == "note" else "-") for name in columns
     ]
-    return aligned([*map(printable, columns)], [_shown(row, formats) for row in table.rows])
+    return columns, [_shown(row, formats) for row in table.rows]
 
 
 def _shown(row: dict[str, Cell], formats: Sequence[_Format]) -> tuple[str, ...]:

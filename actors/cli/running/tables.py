@@ -9,7 +9,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli.output import aligned, harmless
-from cluster_reconciler.actors.cli.results import duration_text, result_lines
+from cluster_reconciler.actors.cli.results import SEE_NODE, duration_text, result_lines
 from cluster_reconciler.actors.cli.running.uncollected import uncollected
 from cluster_reconciler.actors.control.api import costs
 from cluster_reconciler.actors.control.api.jobs import (
@@ -206,14 +206,17 @@ def headline(status: RunStatus) -> str:
     return printable(f"{text}, {stopped} stopped" if stopped else text)
 
 
-def status_lines(status: RunStatus) -> Iterator[str]:
-    """Yield the output of `status`: the run's summary, its groups and its nodes."""
+def status_lines(status: RunStatus, width: int | None = None) -> Iterator[str]:
+    """Yield the output of `status`: the run's summary, its groups and its nodes.
+
+    `width` is that of the terminal, if there is one.
+    """
     yield headline(status)
     yield from cost_lines(status)
     yield from warm_lines(status)
     yield from map(printable, _failure_lines(status))
     if status.run.state == "ended":
-        yield from _tables_of_ended_run(status)
+        yield from _tables_of_ended_run(status, width)
     else:
         yield from map(printable, _reconciler_lines(status))
         yield from leaving_lines(status)
@@ -222,7 +225,7 @@ def status_lines(status: RunStatus) -> Iterator[str]:
         yield from warning_lines(status)
         yield from _idle_lines(status.nodes)
         yield from _group_tables(status)
-        yield from _node_tables(status)
+        yield from _node_tables(status, width)
     yield from _unlisted_part(status)
 
 
@@ -267,11 +270,11 @@ def _difference_lines(status: RunStatus) -> Iterator[str]:
         yield f"nodes with older code: {some(old, 10)}"
 
 
-def _tables_of_ended_run(status: RunStatus) -> Iterator[str]:
+def _tables_of_ended_run(status: RunStatus, width: int | None) -> Iterator[str]:
     if _has_entries(status):
         yield from ("", _entries_table(status))
     if jobs_of(status):
-        yield from ("", *result_lines(status, condensed=False))
+        yield from ("", *result_lines(status, condensed=False, width=width))
 
 
 def _group_tables(status: RunStatus) -> Iterator[str]:
@@ -285,16 +288,20 @@ def _group_tables(status: RunStatus) -> Iterator[str]:
         yield from (_entries_table(status), "")
 
 
-def _node_tables(status: RunStatus) -> Iterator[str]:
+def _node_tables(status: RunStatus, width: int | None) -> Iterator[str]:
     """Yield a table of the jobs that have ended, and one of the other nodes."""
     ended = tuple(node for node in status.nodes if node.result)
     going = [node for node in status.nodes if not node.result]
     if ended:
-        yield from result_lines(replace(status, nodes=ended), condensed=False)
+        yield from result_lines(
+            replace(status, nodes=ended), condensed=False, width=width, others=going
+        )
     if ended and going:
         yield ""
     if going or not ended:
-        yield from nodes_lines(going, status.at, with_provider=lists_providers(status))
+        yield from nodes_lines(
+            going, status.at, with_provider=lists_providers(status), width=width, others=ended
+        )
 
 
 def _has_entries(status: RunStatus) -> bool:
@@ -345,18 +352,24 @@ def unlisted_lines(status: RunStatus) -> Iterator[str]:
 
 
 def nodes_lines(
-    nodes: Sequence[NodeView], now: datetime, *, with_provider: bool = False
+    nodes: Sequence[NodeView],
+    now: datetime,
+    *,
+    with_provider: bool = False,
+    others: Sequence[NodeView] = (),
+    width: int | None = None,
 ) -> Iterator[str]:
     """Yield the lines of a table of the nodes.
 
     Failing nodes are listed first, and idle nodes second.  Each has an explanation below its row.
+    `width` and `others` are as in `result_lines`.
     """
     nodes = sorted(nodes, key=lambda node: (not (node.error or node.failover), not node.is_idle))
     optional = [
         {"PROVIDER": n.provider if with_provider and n.provider else None}
         | _usage_cells(n)
         | {"TIME LEFT": n.details.get("time_left"), "CHECKPOINT": _saved(n, now)}
-        | {"RUNS ON": n.runs_on, "VALUES": row_text(n.values) or None}
+        | {"RUNS ON": n.runs_on, "VALUES": row_text(n.values) if n.values and not width else None}
         for n in nodes
     ]
     titles = [key for key in (optional[0] if nodes else ()) if any(row[key] for row in optional)]
@@ -365,7 +378,18 @@ def nodes_lines(
         fixed = node.node, node.state, node.restarts, _age(node.started_at, now), node.host
         cells.append((*fixed, *map(more.get, titles), _wait(node, now)))
     columns = "NODE", "STATE", "RESTARTS", "AGE", "HOST", *titles, "WAITS FOR"
-    heading, *rows = table(columns, cells).split("\n")
+    if width is None:
+        heading, *rows = table(columns, cells).split("\n")
+        below = []
+    else:
+        from cluster_reconciler.actors.cli.columns import Role, fit, node_columns  # noqa: PLC0415
+
+        roles = {"AGE": Role.URGENT, "SILENT": Role.URGENT, "WAITS FOR": Role.NOTE}
+        values = [node.values for node in nodes]
+        whole = node_columns(columns, _texts(cells), values, roles, [n.values for n in others])
+        fitted = fit(whole, width, SEE_NODE)
+        heading, *rows = fitted.lines
+        below = fitted.below
     yield heading
     for node, row in zip(nodes, rows, strict=True):
         yield row
@@ -375,6 +399,7 @@ def nodes_lines(
             yield printable(f"    {failover}")
         if node.is_idle:
             yield f"    {_idle_text(node)}"
+    yield from below
 
 
 def node_lines(status: RunStatus, *, verbose: bool = False) -> Iterator[str]:
@@ -468,8 +493,11 @@ def warning_lines(status: RunStatus) -> Iterator[str]:
 
 def table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
     """Format the rows as an aligned table, showing None as a dash."""
-    cells = [["-" if cell is None else printable(str(cell)) for cell in row] for row in rows]
-    return aligned(columns, cells)
+    return aligned(columns, _texts(rows))
+
+
+def _texts(rows: Sequence[Sequence[object]]) -> list[list[str]]:
+    return [["-" if cell is None else printable(str(cell)) for cell in row] for row in rows]
 
 
 def _saved(node: NodeView, now: datetime) -> str | None:

@@ -4,23 +4,17 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime
 from itertools import islice
 
+from cluster_reconciler.actors.cli.columns import Column, Role, fit, node_columns
 from cluster_reconciler.actors.cli.formatting import COLUMNS, node_cells, styled_lines
-from cluster_reconciler.actors.cli.output import aligned
-from cluster_reconciler.actors.cli.results import by_metric, range_text
+from cluster_reconciler.actors.cli.results import SEE_NODE, SEE_RESULTS, by_metric, range_text
 from cluster_reconciler.actors.control.run_dir.summaries import JobRow
 from cluster_reconciler.actors.reports.status import NodeStatus
-from cluster_reconciler.executors.text import printable, shortened, some
+from cluster_reconciler.executors.text import printable, some
 
 NOTES_MAX = 2
-_NAME_MAX = 24
-"""The most characters of a number's heading."""
 _NUMBER_WIDTH = len("0.123456")
 """The least width of a column of numbers, so that the columns stay put while the values change."""
-_WAIT_WIDTH = 16
-"""The characters that the numbers leave for the beginning of a wait."""
-_GAP = 2
-_Columns = dict[str, list[str]]
-"""The cells of each column, by its heading."""
+_ROLES = {"AGE": Role.URGENT, "PROVIDER": Role.URGENT, "WAITS FOR": Role.TAIL}
 
 
 def table_lines(
@@ -39,44 +33,26 @@ def table_lines(
     `unlisted` further nodes are only counted.
     """
     shown = nodes[:height]
-    rows = [node_cells(node, now) for node in shown]
-    fixed = {name: [row[index] for row in rows] for index, name in enumerate(COLUMNS)}
-    waits = {COLUMNS[-1]: fixed.pop(COLUMNS[-1])}
+    headings = [*COLUMNS]
+    rows = [[*node_cells(node, now, with_values=False)] for node in shown]
     if with_provider:
-        fixed["PROVIDER"] = [printable(node.provider) or "-" for node in shown]
+        headings.insert(-1, "PROVIDER")
+        for node, row in zip(shown, rows, strict=True):
+            row.insert(-1, printable(node.provider) or "-")
+    columns = node_columns(headings, rows, [node.values for node in shown], _ROLES)
     metrics = by_metric(numbers)
-    if metrics and not any(node.restarts for node in shown):
-        del fixed["RESTARTS"]
-    if metrics and not any(waits[COLUMNS[-1]]):
-        waits = {}
-    room = width - _width_of(fixed) - (_WAIT_WIDTH if waits else -_GAP)
-    columns = [*fixed.items()]
-    left_out = []
+    is_sweep = bool(metrics) or any(node.values for node in shown)
+    if is_sweep:  # A column of zeros is not worth a line that says that it is hidden.
+        columns = [c for c in columns if (c.heading, c.role) != ("RESTARTS", Role.DETAIL)]
     for name, values in metrics.items():
-        heading = printable(shortened(name, _NAME_MAX)).ljust(_NUMBER_WIDTH)
-        if room < len(heading):
-            left_out.append(name)
-            continue
-        cells = [range_text([values[n.node]]) if n.node in values else "-" for n in shown]
-        room -= _width_of({heading: cells})
-        if room < 0:
-            left_out.append(name)
-        else:
-            columns.append((heading, cells))
-    columns += waits.items()
-    table = aligned(
-        [heading for heading, _ in columns], [*zip(*(cells for _, cells in columns), strict=True)]
-    )
-    notes = _notes(numbers)
-    if left_out:
-        notes.insert(0, f"no room for {some(left_out, 3)}; widen the terminal, or see `results`")
+        of_nodes = ([values[node.node]] if node.node in values else [] for node in shown)
+        cells = [range_text(found, keeps_integers=True) for found in of_nodes]
+        columns.insert(-1, Column(printable(name).ljust(_NUMBER_WIDTH), cells, Role.NUMBER))
+    table = fit(columns, width, SEE_RESULTS if metrics else SEE_NODE)
+    notes = [*table.below, *_notes(numbers)]
     notes = notes[: max(0, height - 4)]  # A heading, a node with its cause, and the count remain.
-    lines = styled_lines(table, shown, len(nodes) + unlisted, height - len(notes))
+    lines = styled_lines("\n".join(table.lines), shown, len(nodes) + unlisted, height - len(notes))
     return [*lines, *((printable(note), "dim") for note in notes)]
-
-
-def _width_of(columns: _Columns) -> int:
-    return sum(max(map(len, (heading, *cells))) + _GAP for heading, cells in columns.items())
 
 
 def _notes(numbers: Mapping[str, JobRow]) -> list[str]:

@@ -19,7 +19,7 @@ from rich.cells import cell_len
 
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.formatting import drain_waits, event_line, node_lines
-from cluster_reconciler.actors.cli.output import Output, as_json, fitted, harmless
+from cluster_reconciler.actors.cli.output import Output, as_json, fitted, harmless, terminal_width
 from cluster_reconciler.actors.cli.repeated_causes import RepeatedCauses
 from cluster_reconciler.actors.cli.results import comparison_hints, rerun_hint, result_text
 from cluster_reconciler.actors.control.api.costs import (
@@ -323,7 +323,8 @@ class UpScreen(RunListener):
         self._has_provider_list = lists_providers(status)
         options = self._options
         if not options.json and not (options.quiet and not why_unsuccessful(status)):
-            (self._prose if self._is_command else self._data).write(result_text(status))
+            width = terminal_width(sys.stderr if self._is_command else sys.stdout)
+            (self._prose if self._is_command else self._data).write(result_text(status, width))
             for line in comparison_hints(status):
                 self.inform(line)
 

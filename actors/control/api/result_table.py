@@ -1,9 +1,10 @@
 """The table that `results` prints and the dashboard shows."""
 
 import re
+from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from itertools import starmap
-from math import isfinite
+from math import hypot, isfinite, nan, sqrt
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -19,6 +20,8 @@ EXPERIMENT = ("run", "date", "commit")
 """The columns in front of `node` in the table of all runs."""
 SUPERSEDED = "superseded"
 """In the table of all runs, the state of a job whose task its own run has repeated or dropped."""
+DEVIATION = ".std"
+"""The suffix of a column with the standard deviation that belongs to a mean."""
 NUMBERS_MAX = 200
 """The most columns of metrics that a table has, besides those that were asked for."""
 TOO_MANY = f"numbers beyond the first {NUMBERS_MAX} are shown only on request"
@@ -90,14 +93,22 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
             order.sort(key=[kind for kind, _ in ranks].__getitem__)
         return replace(self, rows=tuple(self.rows[index] for index in order))
 
-    def mean_over(self, *settings: str) -> "ResultTable":
+    def mean_over(self, *settings: str, deviations: Sequence[str] = ()) -> "ResultTable":
         """Return a table that averages the results over the named matrix variables.
 
         A merged row has the means of the successful jobs.  Its `node` names the group, and its
         `state` says how many jobs succeeded.  Runs stay apart, unless `run` is among the settings.
+        Each number that matches a glob in `deviations` is followed by its sample standard
+        deviation NAME.std, unless the table has such a column already.
         """
         others = tuple(name for name in self.settings if name not in settings)
-        columns = tuple(name for name in self.columns if name not in settings)
+        spreads = self._deviation_columns(deviations)
+        sources: dict[str, str] = {}
+        for name in (name for name in self.columns if name not in settings):
+            sources[name] = name
+            if name + DEVIATION in spreads:
+                sources[name + DEVIATION] = name
+        columns = tuple(sources)
         stale, metrics = set(self.stale), set(self.numbers)
         alike: dict[tuple[Cell, ...], list[dict[str, Cell]]] = {}
         apart = (*(name for name in self._leading[:1] if name not in settings), *others)
@@ -111,8 +122,14 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
             if 0 < (old := sum(job_name(row) in stale for row in done)) < len(done):
                 notes.insert(0, f"mixed mean of {old} stale and {len(done) - old} current")
             notes += _partial_means(done, self.numbers)
+            combined: dict[str, Cell] = {}
+            for name, source in sources.items():
+                cells = [row[source] for row in done]
+                combined[name] = (
+                    _deviation(cells) if name in spreads else _mean(cells, name in metrics)
+                )
             return {
-                **{name: _mean([row[name] for row in done], name in metrics) for name in columns},
+                **combined,
                 **dict(zip(("node", *apart), key, strict=True)),
                 **({"date": max(str(row["date"]) for row in rows)} if self._leading else {}),
                 "state": f"{len(done)} of {len(rows)} succeeded",
@@ -121,7 +138,13 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
             }
 
         rows = tuple(starmap(merged, alike.items()))
-        return replace(self, columns=columns, settings=others, rows=rows, moved={})
+        numbers = tuple(name for name in columns if name in metrics or name in spreads)
+        return replace(self, columns=columns, settings=others, numbers=numbers, rows=rows, moved={})
+
+    def _deviation_columns(self, patterns: Sequence[str]) -> set[str]:
+        names = {name for pattern in patterns for name in self.matching(pattern)}
+        measured = {*self.numbers, *{"duration", "cost"}.intersection(patterns)}
+        return {name + DEVIATION for name in names & measured}.difference(self.columns)
 
     def matching(self, pattern: str) -> list[str]:
         """Return the column names that match the glob `pattern`.
@@ -226,6 +249,22 @@ def _mean(cells: list[Cell], is_metric: bool) -> Cell:
         if type(cell) in {int, float} or (is_metric and is_number(str(cell)))
     ]
     return sum(numbers) / len(numbers) if len(numbers) == len(given) else None
+
+
+def _deviation(cells: list[Cell]) -> float | None:
+    """Return the sample standard deviation of the cells that are not empty.
+
+    Return None if there are fewer than two, or if one of them is no number.
+    """
+    given = [cell for cell in cells if cell is not None]
+    numbers = [float(cell) for cell in given if type(cell) is float or is_number(str(cell))]
+    if len(given) < 2 or len(numbers) < len(given):
+        return None
+    if not all(map(isfinite, numbers)):
+        return nan
+    offsets = [number - numbers[0] for number in numbers]  # Equal numbers then give exactly 0.
+    mean = sum(offsets) / len(offsets)
+    return hypot(*(offset - mean for offset in offsets)) / sqrt(len(offsets) - 1)
 
 
 def _rank(cell: Cell) -> tuple[int, float | str]:

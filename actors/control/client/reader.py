@@ -18,7 +18,7 @@ from cluster_reconciler.actors.control.api.job_series import JobSeries
 from cluster_reconciler.actors.control.api.jobs import jobs_of
 from cluster_reconciler.actors.control.api.reports import LogLine, NodeView, RunEvent, RunStatus
 from cluster_reconciler.actors.control.api.result_table import ResultTable
-from cluster_reconciler.actors.control.client.tables import arranged, names_in
+from cluster_reconciler.actors.control.client.tables import arranged, needed_for
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.judged import Judged
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles
@@ -104,11 +104,16 @@ class RunReader:
         descending: bool,
         columns: str | Sequence[str],
         mean_over: str | Sequence[str],
+        top: int | None,
     ) -> ResultTable:
-        """Return the table of results for these jobs or groups."""
-        judged = self._account_of(names)
+        """Return the table of results for these jobs, groups or settings."""
+        judged = self._account_of([name for name in names if "=" not in name])
         status = judged.status
-        table = self._summaries.table(judged, names, self.source.files(), names_in(sort, columns))
+        if any("=" in name for name in names):
+            from cluster_reconciler.actors.control.run_dir.summaries import jobs_matching  # noqa: PLC0415
+
+            names = (*jobs_matching(names, {job.node: job.values for job in jobs_of(status)}),)
+        table = self._summaries.table(judged, names, self.source.files(), needed_for(sort, columns))
         if not table.rows:
             raise RequestRefused(
                 f"there is no job {'among these' if names else f'in run {status.run.name}'}; "
@@ -119,7 +124,9 @@ class RunReader:
         is_known = any(row[name] is not None for row in done for name in table.numbers)
         is_open = not (status.finished or (table.numbers and status.run.state == "ended"))
         is_early = is_open and not is_known and any(g.has_numbers for g in status.groups)
-        return arranged(table, sort, columns, mean_over, descending=descending, is_early=is_early)
+        return arranged(
+            table, sort, columns, mean_over, descending=descending, top=top, is_early=is_early
+        )
 
     def series(self, names: Sequence[str]) -> tuple[JobSeries, ...]:
         """Return the curves of the jobs that `results` lists."""

@@ -129,15 +129,17 @@ class Run:
         descending: bool = False,
         columns: str | Sequence[str] = (),
         mean_over: str | Sequence[str] = (),
+        top: int | None = None,
     ) -> ResultTable:
-        """Return the table of results for these jobs or groups.
+        """Return the table of results for these jobs, groups or settings, such as "lr=0.1".
 
         By default, the table lists the jobs that have a `matrix` or report numbers.  If there are
         none, it lists all jobs.  `sort`, `columns` and `mean_over` each take one column name
-        or several; see `ResultTable`.  Naming `loss.min` or `loss.max` adds that column.
+        or several; see `ResultTable`.  Naming `loss.min` or `loss.max` adds that column, as does
+        `loss.std` with `mean_over`.  `top` keeps only so many rows, after any sorting.
         """
         return self._reader.results(
-            *names, sort=sort, descending=descending, columns=columns, mean_over=mean_over
+            *names, sort=sort, descending=descending, columns=columns, mean_over=mean_over, top=top
         )
 
     def series(self, *names: str) -> tuple[JobSeries, ...]:

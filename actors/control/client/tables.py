@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.api.result_table import ResultTable
+from cluster_reconciler.actors.control.api.result_table import DEVIATION, ResultTable, job_name
 from cluster_reconciler.actors.control.client.selection import current_directory
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.executors.text import some
@@ -16,27 +16,38 @@ def all_results(
     descending: bool = False,
     columns: str | Sequence[str] = (),
     mean_over: str | Sequence[str] = (),
+    top: int | None = None,
 ) -> ResultTable:
     """Return one table of all recorded runs of the current project, as `results --all` does.
 
-    `names` selects runs, groups or nodes.  The other arguments are those of `Run.results`.  Raises
-    RequestRefused.
+    `names` selects runs, groups, nodes or settings.  The other arguments are those of
+    `Run.results`.  Raises RequestRefused.
     """
     from cluster_reconciler.actors.control.run_dir import experiments  # noqa: PLC0415  # slow
 
     if (here := current_directory()) is None:
         raise RequestRefused("the current directory was removed; change to the project's folder")
-    table = experiments.experiments_table(here, names, names_in(sort, columns))
+    table = experiments.experiments_table(here, names, needed_for(sort, columns))
     if not table.rows:
         cause = "no job is recorded here; change to the project's folder, or to its `outputs_to`"
         raise RequestRefused("\n".join([*table.warnings, cause]))
-    return arranged(table, sort, columns, mean_over, descending=descending)
+    return arranged(table, sort, columns, mean_over, descending=descending, top=top)
 
 
-def names_in(*options: str | Sequence[str] | None) -> list[str]:
+def _names_in(*options: str | Sequence[str] | None) -> list[str]:
     """Return the names in these options, each of which has one name, several or none."""
     lists = ([option] if isinstance(option, str) else option or () for option in options)
     return [name for names in lists for name in names]
+
+
+def needed_for(*options: str | Sequence[str] | None) -> list[str]:
+    """Return the columns that these options name, and those whose deviation they name."""
+    names = _names_in(*options)
+    return [*names, *_deviating(names)]
+
+
+def _deviating(names: Sequence[str]) -> list[str]:
+    return [name.removesuffix(DEVIATION) for name in names if name.endswith(DEVIATION)]
 
 
 def arranged(
@@ -46,26 +57,40 @@ def arranged(
     mean_over: str | Sequence[str],
     *,
     descending: bool,
+    top: int | None = None,
     is_early: bool = False,
 ) -> ResultTable:
-    """Average the table's rows over the settings `mean_over`, sort them, and select `columns`.
+    """Average the table's rows over the settings `mean_over`, sort them, keep the `top` ones, and
+    select `columns`.
 
     Raises RequestRefused for an unknown setting or column.  Pass `is_early` to allow unknown
     columns while jobs may still report new metrics.
     """
-    sort, columns, mean_over = map(names_in, (sort, columns, mean_over))
+    if top is not None and (type(top) is not int or top < 1):
+        raise RequestRefused(f"top: expected a whole number above 0, found {top!r}")
+    sort, columns, mean_over = map(_names_in, (sort, columns, mean_over))
     settings = ("run", *table.settings) if table.columns[0] == "run" else table.settings
     if unknown := [name for name in mean_over if name not in settings]:
         known = some(settings, 30) or "none, since no group has a matrix"
         raise RequestRefused(f"there is no setting {unknown[0]}; the settings are: {known}")
-    table = table.mean_over(*mean_over) if mean_over else table
+    if mean_over:
+        table = table.mean_over(*mean_over, deviations=_deviating([*sort, *columns]))
     unknown = [name for name in sort if name not in table.columns]
     unknown += [pattern for pattern in columns if not table.matching(pattern)]
     if unknown and not is_early:
         known = some(table.columns, 30)
+        if unknown[0].endswith(DEVIATION) and not mean_over:
+            known += "; a deviation needs --mean-over"
         raise RequestRefused(f"there is no column {unknown[0]}; the columns are: {known}")
     if unknown and table.numbers:
         text = f"there is no column {unknown[0]} yet; the numbers are: {some(table.numbers, 30)}"
         table = replace(table, warnings=(*table.warnings, text))
     table = table.sorted_by(*sort, descending=descending)
+    if top is not None:
+        table = replace(table, rows=table.rows[:top])
+        if not mean_over:  # A mean's row does not name its jobs.
+            shown = {*map(job_name, table.rows)}
+            stale = tuple(name for name in table.stale if name in shown)
+            moved = {name: folder for name, folder in table.moved.items() if name in shown}
+            table = replace(table, stale=stale, moved=moved)
     return table.narrowed(*columns) if columns else table

@@ -27,6 +27,7 @@ from cluster_reconciler.actors.control.run_dir.recorded import (
 from cluster_reconciler.actors.control.run_dir.summaries import (
     JobRow,
     extremes_among,
+    jobs_matching,
     table_of,
     unchecked_calls,
 )
@@ -54,7 +55,11 @@ def experiments_table(
     faults = take_in(str(project))
     with_series = bool(extremes_among(wanted))
     records = project_records(directory)
-    experiments = _chosen(_experiments(records), names)
+    runs = {name for start in records.starts for name in _names_of(start)}
+    settings = [name for name in names if "=" in name and name not in runs]
+    experiments = _chosen(_experiments(records), [name for name in names if name not in settings])
+    if settings:
+        experiments = _with_settings(experiments, settings)
     with closing(StartJudge(records)) as judge:
         rows = _rows(records, judge, experiments, with_series)
     done = (job.values for _, jobs in experiments for job in jobs if job.outcome == "succeeded")
@@ -223,6 +228,17 @@ def _chosen(experiments: list[_Experiment], names: Sequence[str]) -> list[_Exper
             named = [job for job in jobs if job.node in parts or job.group in parts]
             chosen.append((start, named if parts else usual))
     return chosen
+
+
+def _with_settings(experiments: list[_Experiment], words: Sequence[str]) -> list[_Experiment]:
+    """Keep the jobs that have these settings, such as "lr=0.1".  Raises RequestRefused."""
+    named: dict[str, JobRecord] = {}
+    for start, jobs in experiments:
+        for job in jobs:  # A node's own name may recur, even within a run.
+            named[f"{start.record.id}/{job.group}-{len(named)}"] = job
+    matching = jobs_matching(words, {name: job.values for name, job in named.items()})
+    ids = {named[name].id for name in matching}
+    return [(start, [job for job in jobs if job.id in ids]) for start, jobs in experiments]
 
 
 def _names_of(start: RecordedStart) -> set[str]:

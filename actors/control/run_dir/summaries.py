@@ -6,7 +6,7 @@ setting in every row gets no column.
 """
 
 import time
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from fnmatch import fnmatchcase
 from functools import cache
@@ -27,6 +27,7 @@ from cluster_reconciler.actors.control.api.result_table import (
     job_name,
 )
 from cluster_reconciler.actors.control.api.stale_jobs import notes_of, stale_lines
+from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.judged import Judged
 from cluster_reconciler.actors.control.run_dir.moved_outputs import (
     current_outputs_folder,
@@ -48,6 +49,7 @@ from cluster_reconciler.actors.records.summary import (
 from cluster_reconciler.actors.reports.staleness import GONE, UNCHECKED
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.redaction.handed_over import is_controller
+from cluster_reconciler.messages import ShapeError
 from cluster_reconciler.messages.lifecycle import filled_summary
 from cluster_reconciler.messages.row_files import values_on_node
 
@@ -462,6 +464,16 @@ def _chosen(status: RunStatus, names: Sequence[str]) -> list[NodeView]:
         return [job for job in jobs if job.node in named or job.group in named]
     groups = {group.group for group in status.groups if group.has_numbers}
     return [job for job in jobs if job.values or job.group in groups] or jobs
+
+
+def jobs_matching(words: Sequence[str], jobs: Mapping[str, dict[str, str]]) -> list[str]:
+    """Return the jobs that `cancel` would choose by these words.  Raises RequestRefused."""
+    from cluster_reconciler.messages.chosen_jobs import chosen_jobs  # noqa: PLC0415  # slow
+
+    try:
+        return chosen_jobs(words, jobs)
+    except ShapeError as error:
+        raise RequestRefused(str(error)) from None
 
 
 def _is_over(job: NodeView) -> bool:

@@ -14,8 +14,10 @@ from msgspec.structs import replace
 
 from cluster_reconciler import ClusterShape, Group, all_results, connect
 from cluster_reconciler.actors.cli.output import as_json
-from cluster_reconciler.actors.cli.running.result_table import as_csv, as_text
+from cluster_reconciler.actors.cli.running.result_table import as_csv, as_fitted, as_text
 from cluster_reconciler.actors.control.api.reports import GroupView, NodeView, RunInfo, RunStatus
+from cluster_reconciler.actors.control.client.tables import arranged, needed_for
+from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.judged import Judged
 from cluster_reconciler.actors.control.run_dir.summaries import Summaries
@@ -292,6 +294,73 @@ def test_results_command_averages_only_succeeded_jobs_and_propagates_nan():
     ]
 
 
+def ranked(table, sort=(), columns=(), mean_over=(), top=None):
+    return arranged(table, sort, columns, mean_over, descending=False, top=top)
+
+
+def test_a_named_deviation_follows_its_mean_and_needs_two_successes():
+    table = grid(1, 3, 4, None, 0.1, 0.1, 1, math.inf)
+
+    means = ranked(table, sort="loss.std", mean_over="seed").without_nan()
+
+    assert means.numbers[:2] == ("loss", "loss.std")
+    assert column(means, "lr") == ["2", "0", "3", "1"]
+    assert column(means, "loss.std") == [0, pytest.approx(math.sqrt(2)), "NaN", None]
+    assert "loss.std" not in ranked(table, mean_over="seed").columns
+    assert column(ranked(table, columns="*.std", mean_over="seed"), "by.std") == [None] * 4
+    with pytest.raises(RequestRefused, match="a deviation needs --mean-over"):
+        ranked(table, sort="loss.std")
+
+
+def test_a_summarys_own_deviation_wins_and_an_extreme_has_one_too():
+    jobs = (job(n, json.dumps({"loss": n, "loss.std": 7 + n}), seed=str(n)) for n in (0, 1))
+    names = ["loss.std", "loss.min.std"]
+
+    means = ranked(table_of(*jobs, wanted=needed_for(names)), columns=names, mean_over="seed")
+
+    assert [means.rows[0][name] for name in names] == [7.5, pytest.approx(math.sqrt(0.5))]
+
+
+def test_top_keeps_the_first_rows_after_sorting_and_averaging():
+    table = replace(grid(5, 4, 1, 2), stale=("t-0", "t-2"))
+
+    best = ranked(table, sort="loss", top=2)
+
+    assert (column(best, "node"), best.stale) == (["t-2", "t-3"], ("t-2",))
+    assert column(ranked(table, top=1), "node") == ["t-0"]
+    assert column(ranked(table, sort="loss", mean_over="seed", top=1), "loss") == [1.5]
+    assert ranked(table, top=9) == table
+    for bad in 0, -1, 1.5, True, "2":
+        with pytest.raises(RequestRefused, match="a whole number above 0"):
+            ranked(table, top=bad)
+
+
+@pytest.mark.parametrize("width", [80, 120])
+def test_a_terminal_keeps_the_sorted_number_the_loss_and_a_stale_mark(width):
+    numbers = {f"number_{n}": n / 7 for n in range(9)} | {"val_loss": 1 / 3}
+    settings = {f"setting_{n}": "0.000316227766" for n in range(5)}
+    first, second = (job(n, json.dumps(numbers), seed=str(n), **settings) for n in (0, 1))
+    table = table_of(first, replace(second, stale=("the code of train.py has changed",)))
+
+    lines = as_fitted(table, width, ["number_8"]).split("\n")
+
+    assert {"node", "seed", "state", "number_8", "val_loss"} < {*lines[0].split()}
+    assert (lines[2][-3:], lines[3]) == ("[1]", "[1] stale: the code of train.py has changed")
+    assert lines[4].startswith("hidden: ") and max(map(len, lines)) <= width
+    assert "0.000316227766" in as_text(table)
+    assert "folder" not in as_fitted(table, 1000, [])
+
+
+def test_a_terminal_shows_the_setting_that_the_top_rows_share_and_the_others_lack():
+    table = grid(1, 2, 3, 4)
+
+    heading, *rows, hidden = as_fitted(table, 34, ["loss"], top=2).split("\n")
+
+    assert heading.split() == ["node", "lr", "seed", "state", "loss"]
+    assert [row.split()[0] for row in rows] == ["t-0", "t-1"]
+    assert hidden.startswith("hidden: ")
+
+
 def test_results_table_puts_user_selected_columns_between_the_state_column_and_the_note_column():
     table = grid(1, 2).narrowed("val_*", "duration", "lr", "val_a")
 
@@ -323,6 +392,15 @@ def test_results_command_averages_and_sorts_the_rows_of_a_matrix_run(
     assert column(connect("s").results(mean_over="lr", sort="loss"), "loss") == [1.5, 2.5]
     assert "the settings are: lr, seed" in user("results s --mean-over loss", 2)
     assert "there is no column x*" in user("results s --columns loss,x*", 2)
+
+    # and settings choose the rows, before they are averaged or cut
+    for runs in "s", "--all s":
+        best = user(f"results {runs} lr=1e0 --sort loss --descending --top 1 --columns loss --csv")
+        assert [row["loss"] for row in csv.DictReader(best.split("\n")[:2])] == ["3"]
+        assert "no job has the setting 'x'; the settings are: lr" in user(f"results {runs} x=1", 2)
+    means = connect("s").results("seed=3", "job", mean_over="lr", columns=["loss", "loss.std"])
+    assert (column(means, "loss"), column(means, "loss.std")) == ([1.5], [pytest.approx(0.5**0.5)])
+    assert "no job has lr=7; its values are: 1, 2" in user("results s lr=7", 2)
 
 
 def test_results_command_escapes_formulas_and_control_characters_per_output_format():

@@ -29,7 +29,7 @@ def plain_hints(monkeypatch):
 
 
 def watched(status):
-    lines = fitted("\n".join(tables.status_lines(status)), status, 100, 24)
+    lines = fitted("\n".join(tables.status_lines(status, 100)), status, 100, 24)
     assert len(lines) < 24 and lines[0] == tables.headline(status)
     return lines, [line.split()[1] for line in lines if line.startswith("t-")]
 
@@ -38,6 +38,27 @@ def test_a_status_that_fits_is_shown_whole():
     status = sweep(succeeded=7, running=1)
 
     assert watched(status)[0] == "\n".join(tables.status_lines(status)).splitlines()
+
+
+def test_six_settings_push_no_state_wait_or_cause_off_a_terminal():
+    status = sweep(failed=2, running=1, queued=1)
+    nodes = [
+        replace(node, values={f"a_long_setting_{k}": str(n) for k in range(6)})
+        for n, node in enumerate(status.nodes)
+    ]
+    nodes[0] = replace(nodes[0], exit_code=3, error="it ran out of memory")
+    nodes[3] = replace(nodes[3], waits_for="one of the 2 tasks that run in parallel to end")
+    status = replace(status, nodes=tuple(nodes))
+
+    lines = [*tables.status_lines(status, 80)]
+
+    rows = [line.split() for line in lines if line.startswith("t-")]
+    assert max(map(len, lines)) <= 80
+    assert all(node.state in row for node, row in zip(nodes, rows, strict=True))
+    assert "3" in rows[0] and "    it ran out of memory" in lines
+    assert (rows[3][-1], lines[-2]) == ("[1]", f"[1] {nodes[3].waits_for}")
+    assert sum(line.startswith("hidden: a_long_setting_") for line in lines) == 2
+    assert "a_long_setting_5=3" in "".join(tables.status_lines(status))
 
 
 def test_a_tall_status_keeps_failed_and_running_rows_and_counts_the_others():

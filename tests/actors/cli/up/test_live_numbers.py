@@ -1,6 +1,7 @@
 """The live table of `up` shows a sweep's numbers, as far as they fit the terminal."""
 
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -31,7 +32,7 @@ scalars = { loss = "val loss {}" }
 
 def trials(rows):
     """Return the words of each trial's row on the screen, without its age."""
-    found = (row.split() for row in rows if row.startswith("trial-") and " lr=" in row)
+    found = (row.split() for row in rows if re.match(r"trial-\d +\d ", row))
     return [" ".join(words[:3] + words[4:6]) for words in found]
 
 
@@ -43,12 +44,12 @@ def test_up_shows_the_numbers_of_running_ended_and_kept_trials_in_its_terminal(u
 
     shell.type('"$PY" -m cluster_reconciler up')
 
-    rest = ["trial-0 lr=3 succeeded 0.03 0.35", "trial-2 lr=5 queued - -"]
-    shell.wait(lambda rows: trials(rows) == ["trial-1 lr=7 running 0.7 0.75", *rest])
+    rest = ["trial-0 3 succeeded 0.03 0.35", "trial-2 5 queued - -"]
+    shell.wait(lambda rows: trials(rows) == ["trial-1 7 running 0.7 0.75", *rest])
     Path("go").touch()
-    shell.wait(lambda rows: trials(rows) == ["trial-1 lr=7 running 0.07 0.75", *rest])
-    shell.resize(64, 24)
-    shell.wait_for("no room for acc")
+    shell.wait(lambda rows: trials(rows) == ["trial-1 7 running 0.07 0.75", *rest])
+    shell.resize(56, 24)
+    shell.wait_for("hidden: acc")
     shell.press("C-c")
     shell.wait(lambda rows: rows[-1] == "$")
 
@@ -68,7 +69,7 @@ def lines(nodes, numbers, width=80, height=10):
     return [line for line, _ in table_lines(nodes, numbers, T0, width=width, height=height)]
 
 
-@pytest.mark.parametrize("width", [30, 31, 40, 41])
+@pytest.mark.parametrize("width", [31, 40, 41])
 def test_a_number_is_shown_whole_or_named_below_the_table(width):
     numbers = row("t-0", loss=1.23456789e-5, acc=float("nan"), name="a text")
 
@@ -79,6 +80,22 @@ def test_a_number_is_shown_whole_or_named_below_the_table(width):
     assert first.split()[3:] == ["1.23457e-05", "nan"][:fitting]
     assert max(len(heading), len(first)) <= width
     assert len(notes) == (fitting < 2)
+
+
+@pytest.mark.parametrize("width", [80, 120])
+def test_six_settings_leave_room_for_the_loss_and_the_beginning_of_a_wait(width):
+    values = {f"a_setting_{n}": "0.000316227766" for n in range(5)}
+    nodes = [
+        replace(ready("t-0"), values=values | {"seed": "1"}),
+        replace(starting("t-1"), values=values | {"seed": "2"}),
+    ]
+
+    heading, first, second, hidden = lines(nodes, row("t-0", step=1234567, loss=0.25), width)
+
+    assert {"seed", "loss", "step"} < {*heading.split()}
+    assert {"1234567", "0.25"} < {*first[:width].split()}
+    assert "its checks" in second[:width]
+    assert hidden.startswith("hidden: a_setting_")
 
 
 def test_restarts_waits_and_notes_stay_visible_beside_the_numbers():
