@@ -127,6 +127,8 @@ def _run(
         parser.error("--no-wait needs -d, which keeps the run in the background")
     elif options.verb in {"up", "run"} and options.rerun and options.failed:
         parser.error("--rerun with --failed: leave out --failed, since the failed jobs run anyway")
+    elif options.verb == "up" and options.rerun and options.service:
+        parser.error("--rerun with --service would repeat the jobs at each restart; use -d")
     elif options.verb not in _WITHOUT_STATE and (refusal := _state_refusal(options)):
         from cluster_reconciler.actors.cli.controller.route import report  # noqa: PLC0415  # slow
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.runtime.assembly import ClusterSettings
+from cluster_reconciler.actors.runtime.assembly import CLOSE_TIMEOUT, ClusterSettings
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.runtime.errors import RunLocked
 from cluster_reconciler.actors.runtime.launch import PreparedStart, checked_launch
@@ -120,6 +120,7 @@ def start_cluster(
         listener = SwarmListener(
             swarm.listen, swarm.heartbeat, swarm.grace, allow_remote=True, advertise=swarm.advertise
         )
+        opened.callback(listener.close, CLOSE_TIMEOUT)
         try:
             cluster = start(
                 loaded.shape,

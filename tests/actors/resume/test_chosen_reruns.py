@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler import Cluster, RequestRefused, up
+from cluster_reconciler import Cluster, RequestRefused, StartFailed, up
+from tests.kits.ports import free_port
 from tests.kits.waiting import until
 
 pytestmark = pytest.mark.process
@@ -86,6 +87,7 @@ def test_words_are_read_as_for_cancel_and_a_wrong_one_starts_nothing(user):
     assert "its values are: 0.2" in user("up -d --rerun lr=0.1", code=2)
     assert "each setting narrows" in user("plan --rerun eval --rerun lr=0.2", code=2)
     assert "--rerun with --failed" in user("up --failed --rerun eval", code=2)
+    assert "--rerun with --service" in user("up --service --rerun eval", code=2)
     assert ran(user) == []
 
 
@@ -148,3 +150,15 @@ def test_a_job_gets_no_checkpoint_back_and_a_cancelled_one_stays_out(user):
 
     assert ran(user) == ["eval"]
     assert Path("outputs/eval-0/out").read_text() == "step\n"
+
+
+def test_a_program_whose_start_is_refused_can_listen_on_the_same_port_again(user):
+    shape = Path("cluster.toml")
+    shape.write_text(f"swarm.listen = '127.0.0.1:{free_port()}'\n{shape.read_text()}")
+    with pytest.raises(StartFailed, match="there is no job") as _kept_alive:
+        Cluster.from_file(shape, store=user.folder / "store.json", rerun="typo")
+
+    with Cluster.from_file(shape, store=user.folder / "store.json") as cluster:
+        cluster.wait_finished(60)
+
+    assert ran(user) == ["eval", "report", "train0.1", "train0.2"]
