@@ -143,6 +143,7 @@ class Options(argparse.Namespace):
     files: list[str]  # validate and origin
     machines: list[str]  # gc
     forget: list[str]
+    disk: bool = False
     against: str | None
     strict: bool
 
@@ -451,7 +452,7 @@ def _add_running(verb: _AddVerb, data: Parser) -> None:
     does = "show the SSH hosts, or take some out of use"
     about = "drain HOST: empty it; gone HOST: it is off, so do not wait; resume HOST: use it again"
     _add_hosts(waits(of_run("hosts", does, "drain gpu3", "ACTION HOST", about), "none for a drain"))
-    _add_gc(verb("gc", "find machines that belong to no run", "old.toml --yes", data))
+    _add_gc(verb("gc", "find machines of no run, or free disk space", "old.toml --yes", data))
 
 
 def _add_restart(parser: Parser) -> None:
@@ -497,6 +498,8 @@ def _add_gc(parser: Parser) -> None:
     add = parser.add_argument
     add("files", nargs="*", metavar="FILE", help="also ask the providers of this file")
     add("-y", "--yes", action="store_true", help="remove them")
+    about = "list what is kept on disks instead; --yes removes unused environments and caches"
+    add("--disk", action="store_true", help=about)
     _add_provider(parser)
     about = "remove these, which have the file's run name and another owner"
     add("--machine", dest="machines", nargs="+", default=[], metavar="ID", help=about)

@@ -129,6 +129,8 @@ def _run(
         parser.error("--rerun with --failed: leave out --failed, since the failed jobs run anyway")
     elif options.verb == "up" and options.rerun and options.service:
         parser.error("--rerun with --service would repeat the jobs at each restart; use -d")
+    elif options.disk and (options.machines or options.forget):
+        parser.error("--disk touches no machine; use --machine and --forget without it")
     elif options.verb not in _WITHOUT_STATE and (refusal := _state_refusal(options)):
         from cluster_reconciler.actors.cli.controller.route import report  # noqa: PLC0415  # slow
 

@@ -110,6 +110,12 @@ def time_limit_passed(seconds: float, *, is_setup: bool) -> str:
     return f"{SETUP_TIME if is_setup else TIME_LIMIT} of {seconds:g} s"
 
 
+def disk_advice(error: object) -> str:
+    """Return what to add to the message of an error if that is of a full disk, or else ""."""
+    is_full = re.search(r"(?i)no space left on device|dis[kc] quota exceeded", str(error))
+    return "; `gc --disk` shows what can be removed" if is_full else ""
+
+
 def not_built(code: int | None, error: str, *, has_requirements: bool, has_install: bool) -> str:
     """Return the message for a failed build of a Python environment.  `code` is its exit code."""
     how = "" if code is None else f"the build {how_it_ended(code)}: "
@@ -119,7 +125,7 @@ def not_built(code: int | None, error: str, *, has_requirements: bool, has_insta
         what = "the packages of `requirements` and `install`"
     else:
         what = "the packages of `install`"
-    return f"{NOT_BUILT}{what}: {how}{shortened(error) or NO_OUTPUT}"
+    return f"{NOT_BUILT}{what}: {how}{shortened(error) or NO_OUTPUT}{disk_advice(error)}"
 
 
 def keeper_gone(*, has_booted: bool) -> str:

@@ -18,6 +18,7 @@ import msgspec
 
 from cluster_reconciler.actors.bench.report import BenchReport
 from cluster_reconciler.actors.checks.conformance import ConformanceReport
+from cluster_reconciler.actors.checks.disk import DiskReport
 from cluster_reconciler.actors.checks.doctor import DoctorReport
 from cluster_reconciler.actors.cli.dashboard import DashboardReport
 from cluster_reconciler.actors.cli.trace.document import (
@@ -49,7 +50,7 @@ JSON = (
     ReplayReport, BenchReport, UsageFault, reports.RunList, reports.RunStatus, reports.RunEvent,
     reports.RunPlan, reports.DownReport, reports.GcReport, reports.ErrorReport, OffersReport,
     DoctorReport, ConformanceReport, reports.ExecReport, reports.CopyReport, reports.ForwardReport,
-    HostList, DashboardReport, reports.FetchReport, ResultTable,
+    HostList, DashboardReport, reports.FetchReport, ResultTable, DiskReport,
 )  # fmt: skip
 """The types that `--json` prints at the top level."""
 

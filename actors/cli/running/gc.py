@@ -17,6 +17,10 @@ _FOREIGN = ", another owner"
 @reported
 def gc(options: Options, output: Output) -> int:
     """List or remove orphaned machines.  Return 1 if any could not be listed or removed."""
+    if options.disk:
+        from cluster_reconciler.actors.cli.running.disk import gc_disk  # noqa: PLC0415  # slow
+
+        return gc_disk(options, output)
     if options.forget:
         output.inform_escaped(*forget_hosts(options.forget))
     with logging_to(output):

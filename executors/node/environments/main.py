@@ -9,6 +9,7 @@ as a script, with the node's shell, variables and Python.
 KEY is the digest of the files and of the Python.  Each build has a folder of its own, so neither
 the installer of a killed build nor a disk whose locks exclude no other host can spoil one.  If a
 job has added or removed a package, the next node builds another.  The old one stays in use.
+Only `gc --disk` removes a finished one; see `disk/main.py`.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import sys
 import zlib
 
 from cluster_reconciler.executors.node.environments import fittings
-from cluster_reconciler.executors.node.environments.marker import BuildFailed, is_complete
+from cluster_reconciler.executors.node.environments.marker import BuildFailed, is_complete, note_use
 from cluster_reconciler.executors.node.environments.sites import (
     CONDA_SUFFIXES,
     FRAMEWORKS,
@@ -91,6 +92,7 @@ def main(
                 folder = own.provide(link, order, secrets)
         else:
             folder = _provide(link, packed, name, lent, flags, secrets)
+        note_use(folder)
         fittings.fit(folder)
         with open(result, "wb") as file:
             file.write(os.fsencode(folder))

@@ -7,6 +7,8 @@ from contextlib import suppress
 
 BUILT_FILE = "packages.list"
 """The file in an environment that names the packages which it had at the end of its build."""
+USED_FILE = "last-use"
+"""The file in an environment that is touched for each node that gets it.  Older releases do not."""
 LAYER_HOOK = "_cluster_reconciler_layer"
 """The module with which an environment of `install` finds each node's layer."""
 
@@ -25,6 +27,12 @@ def is_complete(link: str) -> bool:
     with suppress(OSError), open(f"{link}/{BUILT_FILE}", "rb") as built:
         return is_environment(link) and built.read() == packages_in(link)
     return False
+
+
+def note_use(folder: str) -> None:
+    """Record that the environment is used now, unless the disk is too full for that."""
+    with suppress(OSError), open(f"{folder}/{USED_FILE}", "ab") as used:
+        os.utime(used.fileno())
 
 
 def packages_in(folder: str) -> bytes:

@@ -17,6 +17,7 @@ from cluster_reconciler.executors.node.environments.marker import (
     BuildFailed,
     is_complete,
     is_environment,
+    note_use,
     packages_in,
 )
 from cluster_reconciler.executors.node.environments.progress import LATEST, line_of, on_change
@@ -46,6 +47,7 @@ def build_once(link: str, build: Callable[[str], None], secrets: list[str]) -> N
         try:
             with LATEST.shared(link, lambda line: masked(line, secrets)):
                 build(folder)
+            note_use(folder)
             Path(folder, BUILT_FILE).write_bytes(packages_in(folder))
             with suppress(OSError):  # After a crash, the link must not lead to empty files.
                 subprocess.run(["sync", "-f", folder], stderr=subprocess.DEVNULL, check=False)

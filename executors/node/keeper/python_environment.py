@@ -42,7 +42,9 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.node.protocol import Environment, Spec
 
 PYTHON_VARIABLE = "CLUSTER_RECONCILER_PYTHON"
-_PROGRAM, _FILES = "build-environment.py", "requirements.packed"
+BUILDER_FILE = "build-environment.py"
+"""While this is in a node's folder, `gc --disk` removes no environment."""
+_FILES = "requirements.packed"
 _INSTALL = "install.json"
 _STEERS_COMPILERS = (
     r"CC|CXX|(C|CPP|CXX|LD)FLAGS|CMAKE_ARGS|CUDA_HOME|FORCE_CUDA|TORCH_CUDA_ARCH_LIST"
@@ -155,7 +157,7 @@ def prepare_build(spec: Spec, *, only_uv: bool = False) -> str:
     """
     wanted: Environment = spec["environment"]
     folder = spec["folder"]
-    program, files = os.path.join(folder, _PROGRAM), os.path.join(folder, _FILES)
+    program, files = os.path.join(folder, BUILDER_FILE), os.path.join(folder, _FILES)
     write_atomically(program, wanted["program"].encode())
     write_atomically(files, wanted["files"].encode())
     flags = "conda,bring-uv," if only_uv else "conda,"
@@ -208,7 +210,7 @@ def remove_layer(folder: str) -> None:
 
 def remove_build(folder: str) -> None:
     """Remove the files of `prepare_build`, which may hold the password of an index."""
-    for name in (_PROGRAM, _FILES):
+    for name in (BUILDER_FILE, _FILES):
         with suppress(OSError):
             os.unlink(os.path.join(folder, name))
 

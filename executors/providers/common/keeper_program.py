@@ -234,6 +234,14 @@ def login_build_program() -> bytes:
 
 
 @cache
+def disk_program() -> bytes:
+    """Return the packed program that surveys a host's state directory for `gc --disk`."""
+    own = "disk.verdict", "disk.survey", "disk.users", "disk.main"
+    names = *MODULES, *_AGENTS[: _AGENTS.index("shared_directories") + 1]
+    return _packed((*names, "agent.uploads", *own), compiled=False)
+
+
+@cache
 def exec_program(order: str, *, is_local: bool, compiled: bool) -> bytes:
     """Build the helper program that carries out an `exec`, `cp` or `port-forward` on a node's
     machine.  Python runs it from standard input.

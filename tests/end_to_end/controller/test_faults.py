@@ -239,3 +239,10 @@ def test_a_controller_with_another_python_version_downloads_its_own_dependencies
 
     assert "downloading" in laptop("up").stderr
     assert laptop.outputs("result") == {"job-0": "s3cret"}
+
+
+def test_gc_disk_asks_the_controller_only_for_a_named_file(laptop, go):
+    assert "`gc --disk cluster.toml` asks h0" in laptop("gc", "--disk").said
+    laptop("up", "-d")
+
+    assert "  runs" in laptop("gc", "--disk", "cluster.toml").said

@@ -194,3 +194,21 @@ def test_an_edit_for_a_later_step_keeps_the_pass_on_the_login_node_until_it_is_b
     until(lambda: not alice.machines())
 
     assert_built_on("box", alice.folder, "2.0")
+
+
+def test_a_queued_job_keeps_the_environment_that_the_login_node_has_built(alice):
+    # given a job that waits in the queue, and whose reconciler is dead
+    release(alice)
+    alice.write(SWEEP.replace("count = 2", "sbatch = '--begin=now+600'") + NEEDS, ON_LOGIN)
+    up = alice.up()
+    until(alice.machines)
+    up.kill()
+
+    def cleanup():
+        said = alice("gc --disk --yes --json")
+        [item] = (item for item in json.loads(said)["items"] if item["kind"] == "environment")
+        return "removed" if item["removed"] else item["reason"]
+
+    assert cleanup() == "in_use"
+    alice("down")
+    assert cleanup() == "removed"
