@@ -22,6 +22,7 @@ from msgspec import Struct
 
 from cluster_reconciler.executors import gitignore
 from cluster_reconciler.executors.node.globs import covers, is_generated, parts_of
+from cluster_reconciler.executors.node.reasons import disk_advice
 from cluster_reconciler.executors.origins import PROJECT_COPY
 from cluster_reconciler.executors.provider import ProviderError
 
@@ -360,4 +361,5 @@ def explained() -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise ProviderError(f"the folder cannot be copied: {error}; check `copy`") from error
+        advice = disk_advice(error) or "; check `copy`"
+        raise ProviderError(f"the folder cannot be copied: {error}{advice}") from error

@@ -30,4 +30,4 @@ def write_store(folder: RunFolder, stored: Stored, kept: Iterable[JobRecord] | N
         RunStore(folder.state_file).write(stored)
     except OSError as error:
         cause = f"{folder.state_file} cannot be written: {error.strerror}"
-        raise RequestRefused(f"{cause}; make room, or set XDG_STATE_HOME") from None
+        raise RequestRefused(f"{cause}; make room (`gc --disk`), or set XDG_STATE_HOME") from None

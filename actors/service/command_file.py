@@ -106,7 +106,7 @@ def _write(file: Path, content: str, base: Path | None = None) -> None:
         raise RequestRefused("an argument is no text; write it in UTF-8") from None
     except OSError as error:
         cause = f"{file} cannot be written: {error.strerror}"
-        raise RequestRefused(f"{cause}; make room, or set XDG_STATE_HOME") from None
+        raise RequestRefused(f"{cause}; make room (`gc --disk`), or set XDG_STATE_HOME") from None
 
 
 def _refuse_taken(name: str, file: Path, content: str) -> None:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.store.file import RunStore, Stored
 from cluster_reconciler.actors.store.tracker import StoredStateTracker
+from cluster_reconciler.executors.node.reasons import disk_advice
 from cluster_reconciler.executors.operations.checked_provider import CallFailed
 from cluster_reconciler.messages import (
     BootstrapConvergenceObserved,
@@ -152,7 +153,7 @@ class StoreWriter:
         self._done.notify_all()
         self._warn(
             f"{self._store.path} cannot be written: {why}; check the disk.  The nodes go on, and "
-            "the file is written as soon as possible"
+            f"the file is written as soon as possible{disk_advice(why)}"
         )
 
     def _is_urgent(self) -> bool:

@@ -412,7 +412,7 @@ def _recording() -> Iterator[None]:
         yield
     except OSError as error:
         cause = f"the run cannot be recorded on this machine: {error}"
-        raise RequestRefused(f"{cause}; make room, or set XDG_STATE_HOME") from None
+        raise RequestRefused(f"{cause}; make room (`gc --disk`), or set XDG_STATE_HOME") from None
 
 
 def _hand_over(link: ControllerLink, run: Controlled) -> None:

@@ -49,7 +49,8 @@ def send_checkpoints(
         raise OSError(f"{path[:200]!r} cannot be read: {why}")
     if scan.is_disk_full():
         raise OSError(
-            f"its disk is full, so {scan.newest[:200]!r} may be cut short; make room there"
+            f"its disk is full, so {scan.newest[:200]!r} may be cut short; make room there "
+            "(`gc --disk`)"
         )
     outputs = scan.outputs
     if empty := scan.empty_save():

@@ -33,6 +33,7 @@ from cluster_reconciler.executors.node.machine import (
 from cluster_reconciler.executors.node.reasons import (
     LAST_LINES,
     QUOTED_MAX,
+    disk_advice,
     exited,
     last_words_in,
     may_be_cause,
@@ -219,6 +220,8 @@ class Command:
         words = shortened(line.replace(f"{self._directory}/", ""), QUOTED_MAX)
         if hint or re.search(_PYTHON_FAULT, line):
             return f"{words}; {hint or self._python_hint}"
+        if disk_advice(line) and not re.search("shm|</torch_", line):  # Those are of the memory.
+            return words + disk_advice(line)
         misses_a_file = "No such file" in line or ("./" in line and "not found" in line)
         return f"{words}; {self._files_hint}" if misses_a_file and self._files_hint else words
 

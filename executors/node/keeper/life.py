@@ -35,6 +35,7 @@ from cluster_reconciler.executors.node.machine import boot_id, opened, read_file
 from cluster_reconciler.executors.node.reasons import (
     ANOTHER_BOOT,
     STOPPED_BEFORE_START,
+    disk_advice,
     keeper_gone,
 )
 
@@ -247,7 +248,7 @@ def begin(folder: str, life: Life) -> End | None:
         os.replace(new, os.path.join(folder, LIFE_FILE))
     except OSError as error:
         cause = f"its start cannot be recorded in {folder}: {error.strerror}"
-        return new_end(number, "start", f"{cause}; make room there")
+        return new_end(number, "start", f"{cause}; make room there{disk_advice(error)}")
     with suppress(OSError):
         _overwrite(new, b"", sync=False)
     _sync_folder(folder)

@@ -25,6 +25,7 @@ from cluster_reconciler.executors.node.keeper.logs import KEEPER_LOG, encoded
 from cluster_reconciler.executors.node.keeper.presence import OF_KEEPER
 from cluster_reconciler.executors.node.loop import STOP_SIGNALS, Loop
 from cluster_reconciler.executors.node.machine import boot_id, close_inherited, exit_code, opened
+from cluster_reconciler.executors.node.reasons import disk_advice
 from cluster_reconciler.executors.node.stable_paths import move_out
 
 TYPE_CHECKING = False
@@ -95,7 +96,7 @@ class ThisProcess:
         except BlockingIOError:
             self._refuse(f"the node of {folder} runs already")
         except OSError as error:
-            self._refuse(f"the node's folder cannot be written: {error}")
+            self._refuse(f"the node's folder cannot be written: {error}{disk_advice(error)}")
 
     def keep(self, spec: Spec, rest: bytes) -> bool:
         """Supervise the node whose folder has been claimed, until it has ended.  Return whether

@@ -32,6 +32,7 @@ from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.files import NAMED_MAX
 from cluster_reconciler.executors.node.globs import parts_of
+from cluster_reconciler.executors.node.reasons import disk_advice
 from cluster_reconciler.executors.node.trees.listing import (
     SIZE_MAX,
     BadStream,
@@ -527,7 +528,7 @@ class Transfer:
             if error.errno in {errno.ENOSPC, errno.EDQUOT}:
                 size = f" for {self.total / 1e6:.1f} MB" if self.total >= 1e5 else ""
                 disk = "the controller's disk" if is_controller() else "that disk"
-                advice = f"make room on {disk}{size}"
+                advice = f"make room on {disk}{size}{disk_advice(error)}"
             elif error.errno == errno.ENOENT and self.staged:
                 advice = f"files were removed from {self.staged} meanwhile"
             elif error.errno in {errno.EEXIST, errno.ENOTDIR} and error.filename:

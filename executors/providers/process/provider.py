@@ -31,6 +31,7 @@ from cluster_reconciler.executors.node.gpus.ledger import uuids_in
 from cluster_reconciler.executors.node.keeper.life import LIFE_FILE, read_life
 from cluster_reconciler.executors.node.live import answer_live
 from cluster_reconciler.executors.node.machine import boot_id, own_pid
+from cluster_reconciler.executors.node.reasons import disk_advice
 from cluster_reconciler.executors.node.trees.delivery import delivered
 from cluster_reconciler.executors.provider import (
     BootstrapContext,
@@ -303,7 +304,7 @@ class ProcessProvider:
                 OPEN_FILES.release(self._instance, identity)
                 raise ProviderError(
                     f"the node's folder cannot be made below {self._leases.state_dir}: {error}; "
-                    "make the place writable or choose another state_dir"
+                    f"make the place writable or choose another state_dir{disk_advice(error)}"
                 ) from error
             return self._created(path)
 
@@ -705,7 +706,7 @@ def _check_state_dir(folder: Path) -> Finding:
         return Finding("state", "error", f"{path} is read-only", f"make it writable, {elsewhere}")
     if (free := shutil.disk_usage(path).free) < _FREE_MIN:
         text = f"{folder} has only {free / 1e6:.0f} MB free"
-        return Finding("state", "warning", text, f"make room, {elsewhere}")
+        return Finding("state", "warning", text, f"make room with `gc --disk`, {elsewhere}")
     return Finding("state", "ok", f"{folder} can be written, and has {free / 1e9:.1f} GB free")
 
 

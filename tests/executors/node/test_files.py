@@ -240,7 +240,8 @@ def test_fetch_reports_a_full_disk_and_succeeds_once_space_is_freed(tmp_path):
     assert said.splitlines() == [
         (
             f"the outputs cannot be written to {tmp_path}/disk/n-0: No space left on device "
-            f"(0.6 MB are needed, and 0.3 MB are free); make room on that disk ['other']"
+            f"(0.6 MB are needed, and 0.3 MB are free); make room on that disk; "
+            "`gc --disk` shows what can be removed ['other']"
         ),
         "600000",
     ]

@@ -20,6 +20,7 @@ from msgspec import Struct
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.machines import Address, CommandAddress, SshAddress
 from cluster_reconciler.executors.node.keeper.logs import encoded
+from cluster_reconciler.executors.node.reasons import disk_advice
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.keeper_program import agent_program, python_line
 from cluster_reconciler.executors.providers.remote.clock import monotonic
@@ -247,7 +248,8 @@ class Link:
         if answer is None:
             raise Unreachable(self.trouble())
         if "error" in answer:
-            raise AgentFailed(f"{self.name}: {_WORK.get(what, what)}: {answer['error']}")
+            cause = f"{answer['error']}{disk_advice(answer['error'])}"
+            raise AgentFailed(f"{self.name}: {_WORK.get(what, what)}: {cause}")
         return answer
 
     async def ask_within(self, seconds: float, what: str, /, **fields: object) -> Message:

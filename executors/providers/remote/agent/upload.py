@@ -17,6 +17,7 @@ from weakref import WeakKeyDictionary
 from msgspec import Struct
 
 from cluster_reconciler.executors.node.agent.uploads import run_of
+from cluster_reconciler.executors.node.reasons import disk_advice
 from cluster_reconciler.executors.node.trees import listing, stream
 from cluster_reconciler.executors.node.trees.delivery import CODE
 from cluster_reconciler.executors.node.trees.listing import BadStream, Entry, Source, Tree
@@ -290,7 +291,8 @@ class _Upload:
             try:
                 return self._send_once(cancelled)
             except AgentFailed as error:
-                raise AgentFailed(f"{link.name}: the folder cannot be copied: {error}") from error
+                cause = f"the folder cannot be copied: {error}{disk_advice(error)}"
+                raise AgentFailed(f"{link.name}: {cause}") from error
             except Fault as fault:
                 tries = 1 if self._lacking < lacking else tries + 1
                 # The link may not have noticed the same break yet.

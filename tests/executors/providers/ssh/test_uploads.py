@@ -160,7 +160,8 @@ def test_an_upload_too_large_for_the_host_disk_is_refused_before_the_transfer(us
     app(user.folder)
     write_project(user.folder, lab, {"job": {"copy": "app", "command": "true", "restart": "never"}})
 
-    assert "12.0 MB are needed" in user("up", 5)
+    said = user("up", 5)
+    assert "12.0 MB are needed" in said and "`gc --disk`" in said
     assert line.sent < 3 * MB
 
 
