@@ -261,7 +261,9 @@ def _cut(cells: Sequence[str]) -> list[str]:
 
 
 def _without_middle(text: str, most: int) -> str:
-    if width_of(text) <= most or all(map(is_number, text.split(" to "))):
+    words = text.split()
+    is_numeric = bool(words) and is_number(words[0]) and is_number(words[-1]) and len(words) <= 3
+    if width_of(text) <= most or is_numeric:  # A number, or a range such as "0.2 to 0.5".
         return text
     half = (most - len("...")) // 2
     head = sum(width <= half for width in accumulate(map(_width_of_character, text)))
