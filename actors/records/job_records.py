@@ -261,6 +261,8 @@ class JobRecords:
         """Bring the record of the node's task up to date with its present `account`."""
         name = node.record.logical_node_id
         job = self.latest.get(_task_of(node))
+        if job and self._has_passed_on(job, node):
+            return
         if job and job.outcome == "cancelled":
             if job.began_at and self._is_open(job):
                 is_gone = node.record.stage is DESTROYED
@@ -277,6 +279,15 @@ class JobRecords:
             self._with_result(job, node, account, is_wanted=is_wanted)
             if account.outcome == "succeeded" and not lifecycle_of(node).together:
                 self._settled.add(name)
+
+    def _has_passed_on(self, job: JobRecord, node: ManagedNode) -> bool:
+        """Return whether a later node has run the task of `node`, and `job` is the record of that.
+
+        Tasks get new names when their group loses its `matrix` and regains it.
+        """
+        if job.node == node.record.logical_node_id or job.start != self._start.id:
+            return False
+        return job.attempt > node.attempt
 
     def _keep_late_success(self, node: ManagedNode) -> None:
         """Record a success that a change has undone before it was collected."""

@@ -135,3 +135,19 @@ def test_a_former_row_that_returns_with_another_command_loses_its_success():
     sweep.observe()
 
     assert sweep.outcomes == {"a": "stopped", "b": "succeeded", "c": "succeeded"}
+
+
+@pytest.mark.parametrize("between", [job(), job("other")], ids=["no matrix", "no group"])
+@pytest.mark.parametrize("last_row", ["b", "c"])
+def test_a_task_that_returns_under_another_name_keeps_its_new_result(between, last_row):
+    sweep = Sweep()
+    sweep.run("a", "b", code=1)
+    sweep.world.change(between)
+    sweep.observe()
+    sweep.run("b")
+    sweep.run(last_row)
+
+    sweep.observe(is_over=True)
+
+    record = sweep.records.latest["g", (("x", "b"),)]
+    assert (record.node, record.outcome) == ("g-0", "succeeded")
