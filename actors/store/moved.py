@@ -51,16 +51,18 @@ def moved(stored: Stored, move: Move) -> Stored:
 
     attempts = tuple(attempt(entry, has_machine=True) for entry in stored.attempts)
     resting = tuple(attempt(entry, has_machine=False) for entry in stored.resting)
-    groups = tuple(
-        group.changed_on_each_provider(lambda alone: _with_all_paths(alone, move))
-        for group in stored.shape.groups
-    )
+    groups = tuple(_moved_group(group, move) for group in stored.shape.groups)
+    pinned = tuple(replace(pin, group=_moved_group(pin.group, move)) for pin in stored.shape.pinned)
     former = {
         name: FormerProviders(_moved_entries(old.entries, move), _moved_entries(old.beside, move))
         for name, old in stored.shape.former.items()
     }
-    shape = replace(stored.shape, groups=groups, former=former)
+    shape = replace(stored.shape, groups=groups, pinned=pinned, former=former)
     return replace(stored, shape=shape, specs=specs, attempts=attempts, resting=resting)
+
+
+def _moved_group(group: RunNodeGroupSpec, move: Move) -> RunNodeGroupSpec:
+    return group.changed_on_each_provider(lambda alone: _with_all_paths(alone, move))
 
 
 def _moved_entries(entries: Entries, move: Move) -> Entries:

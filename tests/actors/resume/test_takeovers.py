@@ -80,6 +80,24 @@ def test_an_uncollected_success_is_kept_when_its_inputs_move_with_the_project(us
     assert '"said"' in records.read_text() and "0123456789" not in records.read_text()
 
 
+def test_a_task_with_earlier_settings_goes_on_after_its_project_has_moved(user):
+    write_sweep(user, "a")
+    (user.folder / "hold").touch()
+    user("up -d")
+    until(lambda: ran(user))
+    write_sweep(user, "a", then="echo edited")
+    user("apply --no-restart -y")
+    user.kill()
+    (user.folder / "project").rename(user.folder / "renamed")
+
+    user("up -d -r job")
+    (user.folder / "hold").unlink()
+    user("wait")
+
+    assert (ran(user), best()) == (["a"], ["a-old"])
+    assert not (user.folder / "project").exists()
+
+
 @pytest.mark.parametrize("has_records", [True, False])
 def test_resuming_gives_the_edited_code_to_an_unseen_failure_and_to_queued_tasks(user, has_records):
     write_sweep(user, "ab", then="grep new version", keys="parallel = 1")
