@@ -166,13 +166,14 @@ class ClusterInternals:
         `status()`.
 
         A shutdown removes the nodes, so during or after a shutdown this returns the last snapshot
-        from before it began.
+        from before it began.  `last_jobs` comes first, because it has the status too.
         """
         if self.before_drain is not None:
-            return self.before_drain
+            return self.last_jobs or self.before_drain
         desired, seen = self.view.desired, status()
         now = BeforeDrain(desired, self.view.nodes(), seen.at, seen)
-        return self.before_drain or now
+        before_drain = self.before_drain  # Read it first: a drain sets it after `last_jobs`.
+        return self.last_jobs or before_drain or now
 
     def keep_last_jobs(self, status: Callable[[], ClusterStatus]) -> BeforeDrain:
         """Return `last_jobs`, which the first call sets to the present `moment`."""

@@ -10,7 +10,7 @@ from unittest import mock
 
 import pytest
 
-from cluster_reconciler import Cluster
+from cluster_reconciler import Cluster, ClusterShape, Group, ProcessProvider
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 
@@ -121,3 +121,21 @@ def test_a_mock_of_cluster_checks_the_arguments_of_its_methods():
     cluster.wait_converged(timeout=3)
 
     cluster.wait_converged.assert_called_once_with(3)
+
+
+@pytest.mark.process
+def test_results_has_the_jobs_if_the_cluster_is_closed_while_it_is_read(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    job = Group("train", command="true", restart="never")
+    with Cluster.start(ClusterShape(groups=[job]), providers=[ProcessProvider()]) as cluster:
+        cluster.wait_finished(60)
+
+        def close_first(**options):
+            del cluster.status
+            cluster.close()
+            return cluster.status(**options)
+
+        cluster.status = close_first
+
+        assert [row["state"] for row in cluster.results().rows] == ["succeeded"]
