@@ -233,12 +233,15 @@ def _need_of(shape: ClusterShape, group: RunNodeGroupSpec, known: Mapping[str, K
     stopped = {*shape.stopped}
     kept = list[float | None]()
     waiting: list[str] = []
+    outgoing: list[str] = []
     for spec in shape.specs_of(group):
         node = known.get(spec.logical_node_id)
         if spec.logical_node_id in stopped or (node and node.stays_done(spec)):
             continue
         if node and node.keeps_machine(spec):
             kept.append(node.price)
+            if not (group.pool or node.keeps_machine(replace(spec, shape=group.shape))):
+                outgoing.append(spec.logical_node_id)  # `restart` replaces it without a quote.
         else:
             waiting.append(spec.logical_node_id)
     if group.open_matrix:  # Rows are added without a question, so price all its slots now.
@@ -248,7 +251,7 @@ def _need_of(shape: ClusterShape, group: RunNodeGroupSpec, known: Mapping[str, K
         prices = [node.price for node, spec in has if node and node.keeps_machine(spec)]
         waiting = waiting[max(0, len(prices) - len(kept)) :]
         kept = prices
-    return Need(group, tuple(kept), tuple(waiting))
+    return Need(group, tuple(kept), (*waiting, *outgoing), outgoing=len(outgoing))
 
 
 def _needs_of_list(

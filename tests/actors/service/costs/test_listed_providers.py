@@ -197,6 +197,30 @@ def test_an_entry_that_is_full_of_begun_tasks_is_quoted_with_its_old_and_its_new
     assert change(spared, spared, *rented) is None
 
 
+@pytest.mark.parametrize("count", [2, 5])
+def test_a_single_provider_that_is_full_of_begun_tasks_is_quoted_with_the_new_machines(count):
+    def on_dear(keys):
+        sweep('"dear"', group=f"count = {count}\nparallel = 2\n{keys}")
+        file = Path("cluster.toml")
+        file.write_text(file.read_text().replace('["dear"]', '"dear"'))
+        return load_shape(file)
+
+    old = on_dear("")
+    new = on_dear("shape.disk_gb = 99")
+    pinned = (Pin(("w-0", "w-1"), old.shape.groups[0]),)
+    spared = replace(new, shape=replace(new.shape, pinned=pinned))
+    rented = [task(old, index, "dear", price=0.5) for index in (0, 1)]
+
+    quote = change(old, spared, *rented)
+
+    assert quote.lines[:3] == (
+        "may rent 2 machines at a time; the run costs up to $4.00 per hour",
+        "  w: 2 machines rented already, for $1.00 per hour",
+        "  w: up to 2 new machines for $4.00 per hour",
+    )
+    assert change(spared, spared, *rented) is None
+
+
 def test_a_takeover_is_quoted_with_the_earlier_price_of_a_begun_task():
     old = sweep(FREE, cheap_up_to(3), group="count = 2\nshape.disk_gb = 99")
     new = sweep(FREE, cheap_up_to(0.6), group="count = 2\nenv.A = '1'")
