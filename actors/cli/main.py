@@ -127,7 +127,7 @@ def _run(
         parser.error("--no-wait needs -d, which keeps the run in the background")
     elif options.verb in {"up", "run"} and options.rerun and options.failed:
         parser.error("--rerun with --failed: leave out --failed, since the failed jobs run anyway")
-    elif options.verb == "up" and options.rerun and options.service:
+    elif options.verb == "up" and options.rerun and options.service and options.report_to is None:
         parser.error("--rerun with --service would repeat the jobs at each restart; use -d")
     elif options.disk and (options.machines or options.forget):
         parser.error("--disk touches no machine; use --machine and --forget without it")
