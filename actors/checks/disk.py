@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
-from cluster_reconciler.actors.checks.earlier_results import judged_outputs
+from cluster_reconciler.actors.checks.kept_outputs import judged_outputs
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, run_folders
 from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape

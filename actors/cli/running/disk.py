@@ -36,8 +36,8 @@ _EXPLANATIONS = {
     Reason.FOREIGN: "it or its folder belongs to another user",
     Reason.NEEDED: "environments may link to it",
     Reason.CURRENT: "`results` shows it for that run",
-    Reason.ONLY_COPY: "no later result replaces it",
-    Reason.SUPERSEDED: "the same job has a later result, which is intact",
+    Reason.ONLY_COPY: "no later result replaces all its files",
+    Reason.SUPERSEDED: "the job has a later, intact result with these files; you may delete it",
     Reason.UNKNOWN: "no record vouches for its files",
 }
 

@@ -40,6 +40,8 @@ _PLACES = (
     ("", "ended|ended-runs", Kind.LOGS),
     ("host-*", "ended", Kind.LOGS),
     ("", r"runs|results|run-\d+|job-.*", Kind.RUN),
+    ("controller", "mirror|releases", Kind.RUN),
+    ("controllers", "home", Kind.RUN),
     *((folder, "cr-.*", Kind.RUN) for folder in ("host-*", "machines")),
 )
 """The folders in which we keep something, each with the pattern of its names and its kind."""

@@ -5,7 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from tests.kits.control.fixtures import user  # noqa: F401
+from tests.kits.file_trees import write
 from tests.kits.ssh.fixtures import lab  # noqa: F401
 from tests.kits.ssh.outage_kit import write_project
 from tests.kits.waiting import until
@@ -67,6 +69,32 @@ def test_earlier_results_are_told_apart_and_stay(user):
     shutil.rmtree(last.parent)
 
     assert verdicts() == {"dropped": "only_copy", "repeated": "only_copy"}
+
+
+@pytest.mark.process
+def test_a_result_with_a_file_that_its_successor_lacks_is_an_only_copy(user):
+    for command in "mkdir out; touch out/model out/score", "mkdir out; echo 2 >out/score":
+        (user.folder / "cluster.toml").write_text(
+            f"[groups.w]\ncommand = '{command}'\nrestart = 'never'\noutputs = ['out']"
+        )
+        user("up")
+
+    assert [*states(user.json("gc --disk"), "earlier").values()] == ["only_copy"]
+
+
+def test_rescued_files_and_a_controllers_mirror_are_listed_and_stay(user):
+    outputs = user.folder / "outputs"
+    mirror = default_state_dir() / "controller/mirror"
+    for folder in outputs / "rescued", outputs / "incomplete", mirror:
+        write(folder, {"w-0/model": "1"})
+
+    report = user.json("gc --disk --yes")
+
+    assert states(report, "run") == {mirror: "kept"}
+    assert states(report, "kept") == {
+        outputs / "rescued": "only_copy",
+        outputs / "incomplete": "only_copy",
+    }
 
 
 @pytest.mark.server

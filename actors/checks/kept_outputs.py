@@ -1,4 +1,4 @@
-"""Says what the folders in a project's `outputs/earlier/` are worth, by the records of its runs."""
+"""Lists what a project keeps beside its outputs, and says what its earlier results are worth."""
 
 import os
 from collections import defaultdict
@@ -9,19 +9,28 @@ from typing import Any
 
 from cluster_reconciler.actors.control.run_dir.recorded import project_records
 from cluster_reconciler.actors.records.reader import RecordedStart, Records
+from cluster_reconciler.executors.listings import is_incidental
 from cluster_reconciler.executors.node.disk.main import row_of
 from cluster_reconciler.executors.node.disk.survey import Meter
 from cluster_reconciler.executors.node.disk.verdict import Kind, Reason, Verdict
-from cluster_reconciler.executors.origins import EARLIER, RESULTS, names_in
+from cluster_reconciler.executors.origins import EARLIER, LIVE, RESULTS, names_in
+from cluster_reconciler.executors.providers.common.outputs import INCOMPLETE
+from cluster_reconciler.executors.providers.remote.agent.download import RESCUED
 from cluster_reconciler.messages.records import JobRecord
 
 _STRONGEST_FIRST = Reason.CURRENT, Reason.UNKNOWN, Reason.ONLY_COPY, Reason.SUPERSEDED
 """Several jobs may have their outputs in one folder, which then gets the first of their reasons."""
-_BESIDE_OUTPUTS = (Kind.LOGS, f"{RESULTS}/logs"), (Kind.CHECKPOINTS, "checkpoints")
+_BESIDE_OUTPUTS = (
+    (f"{RESULTS}/logs", Kind.LOGS, Reason.KEPT),
+    (LIVE, Kind.LOGS, Reason.KEPT),
+    ("checkpoints", Kind.CHECKPOINTS, Reason.KEPT),
+    (RESCUED, Kind.KEPT, Reason.ONLY_COPY),
+    (INCOMPLETE, Kind.KEPT, Reason.ONLY_COPY),
+)
 
 
 def judged_outputs(project: Path) -> Iterator[dict[str, Any]]:
-    """Yield a row for each earlier result of the project, and for its logs and checkpoints."""
+    """Yield a row for each earlier result of the project, and for our other folders there."""
     records = project_records(project)
     verdicts = _verdicts(records)
     meter = Meter()
@@ -31,9 +40,9 @@ def judged_outputs(project: Path) -> Iterator[dict[str, Any]]:
             verdict = verdicts.get(os.path.realpath(path), Verdict(Reason.UNKNOWN))
             with suppress(OSError):
                 yield row_of(meter.measured(Kind.EARLIER, path), verdict)
-        for kind, name in _BESIDE_OUTPUTS:
+        for name, kind, reason in _BESIDE_OUTPUTS:
             with suppress(OSError):
-                yield row_of(meter.measured(kind, f"{home}/{name}"), Verdict(Reason.KEPT))
+                yield row_of(meter.measured(kind, f"{home}/{name}"), Verdict(reason))
 
 
 def _verdicts(records: Records) -> dict[str, Verdict]:
@@ -70,8 +79,21 @@ def _verdicts(records: Records) -> dict[str, Verdict]:
 def _is_replaced(
     job: JobRecord, success: JobRecord | None, last: JobRecord, records: Records
 ) -> bool:
-    """Return whether the last outputs of the job's task are a success's, and whole elsewhere."""
-    if success is None or success is not last:
+    """Return whether the task's last outputs are a success's, which has made each file again."""
+    if success is None or success is not last or success.unwritten_outputs:
         return False
-    is_elsewhere = records.outputs_of(success) != records.outputs_of(job)
-    return is_elsewhere and records.condition_of(success) == "intact"
+    old = records.outputs_of(job)
+    new = records.outputs_of(success)
+    if not (old and new) or old == new or records.condition_of(success) != "intact":
+        return False
+    return _has_all_files(new, of=old)
+
+
+def _has_all_files(folder: str, *, of: str) -> bool:
+    """Return whether `folder` has a file of the same name for each one in the folder `of`."""
+    errors: list[OSError] = []
+    for above, _, names in os.walk(of, onerror=errors.append):
+        there = os.path.join(folder, os.path.relpath(above, of))
+        if not all(is_incidental(name) or os.path.lexists(f"{there}/{name}") for name in names):
+            return False
+    return not errors
