@@ -107,7 +107,7 @@ class LiveCopy:
         path = f"{self.folder}/{file.path}"
         root = os.path.dirname(self.folder)
         if shutil.disk_usage(root).free < FREE_BYTES_MIN + 2 * file.size:
-            raise OSError(f"the disk of {root} is nearly full; make room there")
+            raise OSError(f"the disk of {root} is nearly full; make room there (`gc --disk`)")
         with SpooledTemporaryFile(_BLOCK_BYTES, dir=root) as new:
             start, first_piece = self._continuation(source, file)
             new.write(first_piece)

@@ -193,7 +193,8 @@ def _old_work(progress: Progress, keeping: Keeping, wording: Wording) -> Iterato
 def cannot_place(offer: OfferedJob, error: OSError) -> str:
     """Return the refusal for a start that cannot bring a kept job's outputs to their new folder."""
     cause = f"the kept outputs of {offer.job.node} cannot be put into {offer.home}"
-    return f"{cause}: {error.strerror or error}; move its folder there away, or make room"
+    advice = "move its folder there away, or make room (`gc --disk`)"
+    return f"{cause}: {error.strerror or error}; {advice}"
 
 
 def budget_is_spent(spend: SpendView, mode: Mode, wording: Wording) -> str:

@@ -36,5 +36,6 @@ def upload(link: ControllerLink, project: Project) -> None:
     if error:
         raise RequestRefused(
             f"the project cannot be copied to the controller {run.host}: {error}; no run was "
-            "changed, so correct that or make room in its ~/.local/state, and repeat the command"
+            "changed, so correct that or make room in its ~/.local/state (`gc --disk`), and "
+            "repeat the command"
         )

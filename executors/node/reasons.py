@@ -5,6 +5,7 @@ The keeper and the Docker provider both use them, so an end reads the same where
 
 from __future__ import annotations
 
+import errno
 import re
 
 from cluster_reconciler.executors.node.machine import how_it_ended
@@ -112,7 +113,10 @@ def time_limit_passed(seconds: float, *, is_setup: bool) -> str:
 
 def disk_advice(error: object) -> str:
     """Return what to add to the message of an error if that is of a full disk, or else ""."""
-    is_full = re.search(r"(?i)no space left on device|dis[kc] quota exceeded", str(error))
+    codes = f"{errno.ENOSPC}|{errno.EDQUOT}"
+    # An error from another host or program arrives only as text.
+    words = rf"(?i)\[Errno ({codes})\]|no space left on device|dis[kc] quota exceeded"
+    is_full = re.search(words, str(error))
     return "; `gc --disk` shows what can be removed" if is_full else ""
 
 

@@ -100,7 +100,7 @@ class Cordons:
             changed = {h: frozenset({*now.get(h, ()), mark} if mark else ()) for h in hosts}
             marks = now | changed
             if not self._write(marks):
-                raise ProviderError(f"{self._path} cannot be written; make room on its disk")
+                raise ProviderError(f"{self._path} cannot be written; make room (`gc --disk`)")
             self._marks = marks
 
     def has_returned(self, host: str) -> None:

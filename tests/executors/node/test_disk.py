@@ -1,5 +1,6 @@
 """What `gc --disk` removes from a state directory, and what it must leave."""
 
+import errno
 import fcntl
 import json
 import os
@@ -321,7 +322,12 @@ def test_only_environments_and_caches_can_be_unused():
 
 @pytest.mark.parametrize(
     ("error", "is_named"),
-    [("No space left on device", True), ("Disk quota exceeded", True), ("No such file", False)],
+    [
+        ("No space left on device", True),
+        ("Disk quota exceeded", True),
+        (OSError(errno.ENOSPC, "the disk has room for 3 of 50 files"), True),
+        ("No such file", False),
+    ],
 )
 def test_a_build_on_a_full_disk_names_the_remedy(error, is_named):
     text = not_built(1, f"{'long ' * 200}{error}", has_requirements=True, has_install=False)
