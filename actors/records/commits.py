@@ -2,6 +2,7 @@
 may change before a job ends.
 """
 
+import json
 import os
 import subprocess
 from collections.abc import Iterable, Iterator, Sequence
@@ -95,15 +96,16 @@ def _untracked_paths(folder: str) -> "UntrackedPaths | None":
     """Return what Git does not track in the folder, even if it ignores that, or None if unknown."""
     from cluster_reconciler.actors.records.untracked import UntrackedPaths  # noqa: PLC0415
 
-    with suppress(OSError, subprocess.SubprocessError):
+    with suppress(OSError, ValueError, subprocess.SubprocessError):
         if Path(folder, MIRRORED_COMMIT).exists():
-            listing = Path(folder, MIRRORED_UNTRACKED).read_bytes()
-        else:
-            prefix = _git(folder, "rev-parse", "--show-prefix").removesuffix(b"\n")
-            # With --directory, git does not enter a folder of data or a virtual environment.
-            listing = prefix + b"\0" + _git(folder, "ls-files", "-z", "--others", "--directory")
-        if fields := os.fsdecode(listing).split("\0")[:-1]:
-            return UntrackedPaths(fields[0], frozenset(map(os.path.normpath, fields[1:])))
+            prefix, paths, is_ignored = json.loads(Path(folder, MIRRORED_UNTRACKED).read_bytes())
+            return UntrackedPaths(prefix, frozenset(paths), is_ignored)
+        prefix = os.fsdecode(_git(folder, "rev-parse", "--show-prefix").removesuffix(b"\n"))
+        # With --directory, git does not enter a folder of data or a virtual environment.
+        others = "ls-files", "-z", "--others", "--directory"
+        listing = os.fsdecode(_git(folder, *others)).split("\0")[:-1]
+        is_ignored = bool(listing) and not _git(folder, *others, "--exclude-standard")
+        return UntrackedPaths(prefix, frozenset(map(os.path.normpath, listing)), is_ignored)
     return None
 
 
@@ -113,7 +115,7 @@ def untracked_note(folder: str, mirrored: Iterable[str]) -> bytes:
     if untracked is None:
         return b""
     paths = sorted(untracked.paths.intersection([".", *mirrored]))
-    return os.fsencode("".join(f"{field}\0" for field in (untracked.prefix, *paths)))
+    return json.dumps([untracked.prefix, paths, untracked.is_ignored]).encode()
 
 
 def _secrets(boots: Iterable[BootSpec]) -> Iterator[str]:

@@ -12,6 +12,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from cluster_reconciler.executors import snapshot_store
+from cluster_reconciler.executors.listings import is_incidental
 from cluster_reconciler.executors.named_inputs import above
 from cluster_reconciler.executors.node.trees.listing import Entry, Tree
 from cluster_reconciler.executors.redaction import patches
@@ -35,6 +36,8 @@ class UntrackedPaths(Struct, frozen=True):
     """The folder's path in its repository, with a final slash, or "" for the top."""
     paths: frozenset[str]
     """The files and whole folders, relative to that folder.  "." stands for all of it."""
+    is_ignored: bool = False
+    """Whether Git ignores them all.  Ignored files are copied only if their whole folder is."""
 
     def covers(self, path: str) -> bool:
         """Return whether the file at this relative path is untracked."""
@@ -59,7 +62,12 @@ def untracked_in(
     At most `bytes_max` are read.  Raises OSError.
     """
     tree = snapshot_store.load(snapshot)
-    files = [e for e in tree.entries if not stat.S_ISDIR(e.mode) and untracked.covers(e.path)]
+    files = [
+        entry
+        for entry in tree.entries
+        if not stat.S_ISDIR(entry.mode) and untracked.covers(entry.path)
+        if not is_incidental(entry.path, is_code=True)
+    ]
     # A vendored library must not take the room of the few modules beside the script.
     files.sort(key=lambda file: (not _is_source(file), file.path.count("/"), file.size))
     known = [*secrets] if files and _is_source(files[0]) else []
@@ -70,6 +78,8 @@ def untracked_in(
         path = untracked.prefix + file.path
         if not _is_source(file):
             reasons[path] = NOT_SOURCE
+        elif untracked.is_ignored:
+            reasons[path] = "ignored by Git"
         elif stat.S_ISLNK(file.mode):
             reasons[path] = "a link"
         elif len(content := _content_of(file, tree, room + 1)) > room:

@@ -22,8 +22,10 @@ _SECRET_FILE = lazy_pattern(
     re.IGNORECASE,
 )
 _IN_ANY_FILE = lazy_pattern(
-    rf"""{IN_PATCH}["'\]]{{0,2}}[ ]*+(?::[ ]*+str[ ]*+)?[:=,][ ]*+(?:default=)?
+    rf"""{IN_PATCH}["'\]]{{0,2}}[ ]*+(?::[ ]*+str[ ]*+)?(?::=|<-|[:=,])[ ]*+(?:default=)?
         b?["'](?!env:|file:|[<\[{{$])[^\s"']{{4}}       # password = "X", but no token = "<eos>"
+    |\#define[ ]\w{{0,40}}{IN_PATCH}[ ]++"[^\s"]{{4}}     # #define PASSWORD "X"
+    |\$\{{\w{{0,40}}{IN_PATCH}:?[-=]\w\S{{3}}             # ${{TOKEN:-X}}
     |--[\w-]{{0,40}}{IN_PATCH}[ =]["']?\w\S{{3}}        # --token X
     |key\W{{1,6}}[0-9a-f]{{40}}                         # a key that looks like a commit
     |\bbearer[ ][\w.-]{{8}}

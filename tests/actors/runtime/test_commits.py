@@ -206,6 +206,24 @@ def test_untracked_data_configuration_and_secrets_are_named_but_in_no_patch(tmp_
     assert git(top, "apply", "--numstat", patch) == "1\t0\tutil.py"
 
 
+@pytest.mark.parametrize(
+    ("name", "line"),
+    [
+        ("a.R", 'password <- "hunter22"'),
+        ("a.go", 'password := "hunter22"'),
+        ("a.h", '#define WIFI_PASSWORD "hunter22"'),
+        ("a.sh", 'login "${HF_TOKEN:-hunter22}"'),
+    ],
+)
+def test_a_password_in_the_syntax_of_another_language_is_in_no_patch(tmp_path, name, line):
+    repository(top := tmp_path / "code")
+    write(top, {name: line})
+
+    files, patch = kept_untracked(tmp_path, top)
+
+    assert (files.files, patch) == ({name: "may hold a secret"}, None)
+
+
 def test_many_untracked_files_are_counted_and_do_not_crowd_out_a_module(tmp_path):
     repository(top := tmp_path / "code")
     many = {f"a/{n}{suffix}": "" for n in range(300) for suffix in (".csv", ".py")}
@@ -227,6 +245,15 @@ def test_a_folder_that_is_untracked_as_a_whole_is_saved_until_it_is_committed(tm
 
     files, patch = kept_untracked(tmp_path, top / "new")
     assert (files.count, patch) == (0, None)
+
+
+def test_the_files_of_a_copied_folder_that_git_ignores_are_named_but_in_no_patch(tmp_path):
+    repository(top := tmp_path / "code")
+    write(top, {".gitignore": "private\n", "private/mine.py": "a\n", "private/.DS_Store": "b"})
+
+    files, patch = kept_untracked(tmp_path, top / "private")
+
+    assert (files.files, patch) == ({"private/mine.py": "ignored by Git"}, None)
 
 
 def test_the_files_of_a_submodule_are_not_taken_for_untracked(tmp_path):
