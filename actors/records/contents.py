@@ -34,7 +34,7 @@ SETTLED_S = 0.05
 CACHED_BYTES_MIN = 2**17
 """A comparison is cached if it covers this much.  Opening a file counts as OPENING_BYTES."""
 OPENING_BYTES = 2**14
-_INCIDENTAL = frozenset({".DS_Store", "__pycache__", ".git"})
+_FROM_USE = frozenset({".DS_Store", "__pycache__", ".git"})
 """The files and folders that change when the outputs are merely used."""
 
 _Suspects = list[tuple[OutputFile, os.stat_result]]
@@ -60,7 +60,7 @@ def with_contents(job: JobRecord, folder: str, mask: Callable[[str], str] = str)
                     left -= info.st_size
                 is_sampled |= is_large
                 content = _hash(entry.path, info.st_size, samples=is_large)
-                if _is_listed(path):
+                if path.isprintable() and _FROM_USE.isdisjoint(path.split("/")):
                     files.append(OutputFile(path, info.st_size, content, _stamp(info)))
             digest.update(ascii((path, content)).encode())
         inode = os.stat(folder).st_ino
@@ -71,11 +71,6 @@ def with_contents(job: JobRecord, folder: str, mask: Callable[[str], str] = str)
     listed = tuple(file for file in files[:LISTED_MAX] if mask(file.path) == file.path)
     total = _short(digest.hexdigest(), is_sampled=is_sampled)
     return replace(job, files=total, listed=listed, file_count=count, inode=inode)
-
-
-def _is_listed(path: str) -> bool:
-    is_from_use = is_incidental(path) or not _INCIDENTAL.isdisjoint(path.split("/"))
-    return path.isprintable() and not is_from_use
 
 
 def is_untouched(folder: str, job: JobRecord) -> bool:
@@ -107,7 +102,8 @@ class ContentChecker:
 
     def condition(self, folder: str, job: JobRecord) -> Condition:
         """Return whether `folder` has the files that the job produced.  Added files are ignored."""
-        listed = [file for file in job.listed if not is_incidental(file.path)]  # Old records.
+        # A job that has made nothing else has made even a `thumbs.db` on purpose.
+        listed = [file for file in job.listed if not is_incidental(file.path)] or job.listed
         try:
             found: _Suspects = []
             for file in listed:
@@ -192,7 +188,7 @@ def _short(digest: str, *, is_sampled: bool) -> str:
 
 def _count(folder: str) -> int:
     """Count the files in the folder and below it, up to ten times FILES_MAX."""
-    files = (1 for _, entry in _entries(folder, _INCIDENTAL) if not entry.is_dir())
+    files = (1 for _, entry in _entries(folder, _FROM_USE) if not entry.is_dir())
     return sum(islice(files, 10 * FILES_MAX))
 
 

@@ -82,6 +82,18 @@ def test_explorers_file_among_a_matrix_of_files_leaves_the_later_step_current(us
     assert "t has no task yet for texts/b;" in user("results --all")
 
 
+@pytest.mark.process
+def test_a_removed_output_counts_although_a_file_manager_uses_its_name(user):
+    Path("cluster.toml").write_text(
+        "[groups.t]\ncommand = 'echo 1 >thumbs.db'\nrestart = 'never'\noutputs = ['thumbs.db']"
+    )
+    user("up")
+
+    Path("outputs/t-0/thumbs.db").unlink()
+
+    assert "its outputs are gone" in user("results")
+
+
 def test_runs_keep_their_order_and_their_own_times_after_the_clock_was_set_back(monkeypatch):
     now = time.time_ns()
     ends = {"fast": now + TWO_DAYS_NS, "right": now, "slow": now - 10 * TWO_DAYS_NS}

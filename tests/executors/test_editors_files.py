@@ -6,14 +6,13 @@ from contextlib import closing
 from datetime import UTC, datetime
 
 import pytest
-from msgspec.structs import replace
 
 from cluster_reconciler.actors.records.contents import ContentChecker, with_contents
 from cluster_reconciler.actors.records.same_code import SameCode
 from cluster_reconciler.executors import code, fingerprints
 from cluster_reconciler.executors.input_hashes import InputFiles, stamped
 from cluster_reconciler.executors.made_from import Fingerprinter, InputUse, Sources
-from cluster_reconciler.messages.records import MIXED, Fingerprints, JobRecord, OutputFile
+from cluster_reconciler.messages.records import MIXED, Fingerprints, JobRecord
 from cluster_reconciler.messages.verdicts import FolderDiff
 
 LOCKS = ".~lock.rows.csv#", "~$rows.xlsx", ".train.py.swp", ".#train.py"
@@ -123,15 +122,14 @@ def test_an_input_that_only_finder_changed_under_a_job_is_still_compared(project
 
 
 @pytest.mark.parametrize("now", ["longer", None])
-def test_outputs_stay_intact_although_an_old_record_lists_explorers_file(project, now):
+def test_outputs_stay_intact_although_their_record_lists_explorers_file(project, now):
     put(project / "Thumbs.db", "a")
     job = with_contents(JobRecord(id="1", group="t", node="t-0", outcome="succeeded"), str(project))
-    old = replace(job, listed=(*job.listed, OutputFile("Thumbs.db", 1, "hash", 0)))
 
     put(project / "Thumbs.db", now)
 
-    assert "Thumbs.db" not in [file.path for file in job.listed]
-    assert ContentChecker().condition(str(project), old) == "intact"
+    assert "Thumbs.db" in [file.path for file in job.listed]
+    assert ContentChecker().condition(str(project), job) == "intact"
 
 
 @pytest.mark.parametrize(("name", "warnings"), [(".DS_Store", 0), ("empty", 1)])
