@@ -6,7 +6,7 @@
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from enum import Enum, auto
 from functools import partial
-from itertools import accumulate
+from itertools import accumulate, compress
 from math import isfinite
 from unicodedata import category, east_asian_width
 
@@ -55,8 +55,8 @@ class Column(Struct, frozen=True):
     heading: str
     cells: Sequence[str]
     role: Role
-    others: Collection[str] = ()
-    """The values of related rows that are not in this table, such as those below the top five."""
+    values: Sequence[str] = ()
+    """What a setting is in all rows of a matrix, even those that this table does not show."""
 
     @property
     def width(self) -> int:
@@ -71,7 +71,7 @@ class Column(Struct, frozen=True):
     @property
     def is_constant(self) -> bool:
         """Return whether there are several rows, which all have the same value."""
-        values = [*self.cells, *self.others]
+        values = self.values or self.cells
         return len(values) > 1 and len({*values}) == 1
 
 
@@ -155,11 +155,12 @@ def width_of(text: str) -> int:
 
 def _setting_columns(rows: _Settings, others: _Settings) -> list[Column]:
     """Return a column for each setting in these rows of a matrix."""
+    all_rows = *rows, *others
     columns = []
     for name in dict.fromkeys(name for row in rows for name in row):
-        cells = rounded([printable(row.get(name, "-")) or "''" for row in (*rows, *others)])
-        count = len(rows)
-        columns.append(Column(printable(name), cells[:count], Role.SETTING, cells[count:]))
+        cells = rounded([printable(row.get(name, "-")) or "''" for row in all_rows])
+        values = [*compress(cells, all_rows)]  # A step without a matrix has no other value.
+        columns.append(Column(printable(name), cells[: len(rows)], Role.SETTING, values))
     return columns
 
 
@@ -181,7 +182,7 @@ def _says_little(column: Column) -> bool:
 
 def _by_importance(columns: Sequence[Column]) -> list[int]:
     """Return the indexes of the columns, in the order in which they get room."""
-    leading = _leading_numbers(columns)
+    leading = _leading_number(columns)
 
     def rank(index: int) -> tuple[int, int, bool]:
         column = columns[index]
@@ -196,15 +197,16 @@ def _by_importance(columns: Sequence[Column]) -> list[int]:
     return sorted(range(len(columns)), key=rank)
 
 
-def _leading_numbers(columns: Sequence[Column]) -> Collection[int]:
-    """Return the indexes of the numbers that outlast the settings although nobody named them."""
+def _leading_number(columns: Sequence[Column]) -> Collection[int]:
+    """Return the index of the number that outlasts the settings although nobody named it."""
     named = [column.heading for column in columns if column.role is Role.NAMED]
     if any(map(_is_loss, named)):
         return ()
     numbers = [n for n, c in enumerate(columns) if c.role is Role.NUMBER and not c.is_empty]
     numbers.sort(key=lambda index: columns[index].is_constant)
     losses = [index for index in numbers if _is_loss(columns[index].heading)]
-    return losses[:2] or numbers[:1]
+    losses.sort(key=lambda index: "train" in columns[index].heading.lower())
+    return losses[:1] or numbers[:1]
 
 
 def _is_loss(heading: str) -> bool:
@@ -275,7 +277,7 @@ def _hidden_line(hidden: Sequence[Column], width: int, advice: str) -> str:
     """Name the hidden columns, with the value of each constant setting if there is room."""
     names = [column.heading.rstrip() for column in hidden]
     with_values = [
-        f"{name}={column.cells[0]}" if _says_little(column) else name
+        f"{name}={(column.values or column.cells)[0]}" if _says_little(column) else name
         for name, column in zip(names, hidden, strict=True)
     ]
     counts = range(min(len(names), width), 0, -1)

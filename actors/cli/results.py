@@ -47,8 +47,8 @@ FAILED_MAX = 10
 table merges its rows.
 """
 
-NUMBERS_MAX, NOTES_MAX = 5, 5
-"""The most metrics in a pipe, and the most notes on them, in the table at the end of a run."""
+NOTES_MAX = 5
+"""The most notes on metrics below the table at the end of a run."""
 
 SEE_NODE = "see `status NODE`"
 SEE_RESULTS = "see `results`"
@@ -103,8 +103,8 @@ def result_lines(
 def _whole_table(
     rows: _Rows, columns: list[str], cells: list[list[str]], metrics: _Metrics
 ) -> list[str]:
-    """Add the first numbers and the settings to the table, and return its lines for a pipe."""
-    for name, values in islice(metrics.items(), NUMBERS_MAX):
+    """Add the numbers and the settings to the table, and return its lines for a pipe."""
+    for name, values in metrics.items():
         columns.insert(-1, printable(name))
         for row, row_cells in zip(rows, cells, strict=True):
             row_cells.insert(-1, range_text(values[n.node] for n in row if n.node in values))

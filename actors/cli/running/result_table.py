@@ -3,6 +3,7 @@
 import csv
 import io
 from collections.abc import Callable, Sequence
+from itertools import compress
 from math import isfinite
 
 from cluster_reconciler.actors.cli.output import aligned
@@ -17,8 +18,8 @@ _Format = tuple[str, Callable[[float], str], str]
 
 
 def as_text(table: ResultTable) -> str:
-    """Format the table for a pipe, with all columns that are in use."""
-    columns, rows = _texts(table)
+    """Format the table for a pipe, with all columns that are in use, and all digits."""
+    columns, rows = _texts(table, _exact)
     return aligned([*map(printable, columns)], rows)
 
 
@@ -34,22 +35,29 @@ def as_fitted(table: ResultTable, width: int, named: Sequence[str], top: int | N
     # Without its age, an old number would pass for a current one.
     keys = table.columns[0], "node", "state", table.age
     roles |= dict.fromkeys(filter(None, keys), Role.KEY) | {"note": Role.NOTE}
-    names, rows = _texts(table)
+    names, rows = _texts(table, "%.6g".__mod__)
+    is_of_matrix = [any(row.get(name) is not None for name in table.settings) for row in table.rows]
     columns = []
     for index, name in enumerate(names):
         cells = [row[index] for row in rows]
         if any(isinstance(row[name], str) for row in table.rows):  # Floats are rounded already.
             cells = rounded(cells)
-        shown = cells[:top]
+        values = [*compress(cells, is_of_matrix)] if name in table.settings else cells
         role = roles.get(name, Role.DETAIL)
-        columns.append(Column(printable(name), shown, role, cells[len(shown) :]))
+        columns.append(Column(printable(name), cells[:top], role, values))
     fitted = fit(columns, width, "--csv has all")
     return "\n".join([*fitted.lines, *fitted.below])
 
 
-def _texts(table: ResultTable) -> tuple[list[str], list[tuple[str, ...]]]:
-    """Return the names of the columns, and the rows as text.  Numbers are rounded, and the columns
-    `commit`, `cost` and `note` are omitted if they are empty.
+def _exact(number: float) -> str:
+    return repr(number).removesuffix(".0")
+
+
+def _texts(
+    table: ResultTable, number_text: Callable[[float], str]
+) -> tuple[list[str], list[tuple[str, ...]]]:
+    """Return the names of the columns, and the rows as text.  The columns `commit`, `cost` and
+    `note` are omitted if they are empty.
     """
     table = table.with_moves_as_notes()
     optional = "commit", "cost", "note", *filter(None, [table.age])
@@ -57,7 +65,7 @@ def _texts(table: ResultTable) -> tuple[list[str], list[tuple[str, ...]]]:
     columns = [name for name in table.columns if name not in unused]
     special = {"duration": duration_text, "cost": dollars, table.age: duration_text}
     formats = [
-        (name, special.get(name, "%.6g".__mod__), "" if name == "note" else "-") for name in columns
+        (name, special.get(name, number_text), "" if name == "note" else "-") for name in columns
     ]
     return columns, [_shown(row, formats) for row in table.rows]
 

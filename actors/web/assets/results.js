@@ -27,7 +27,7 @@ let room = Infinity;
 /** These widths in pixels are those of style.css. */
 const GAP = 14, STATE_WIDTH = 104, NAME_PADDING = 22, BORDERS = 2;
 /** So many characters of a note stay, which show that a result is stale or how a job failed. */
-const NOTE_MIN = 14;
+const NOTE_MIN = 8;
 
 const ruler = new OffscreenCanvas(0, 0).getContext("2d");
 const { fontSize, fontFamily } = getComputedStyle(document.body);

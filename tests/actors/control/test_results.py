@@ -72,9 +72,9 @@ def test_results_table_has_a_column_for_each_matrix_variable_and_each_field_of_t
     second = replace(job(1, '{"loss": NaN}', state="failed", lr="1e-4"), cost=0.25)
 
     assert as_text(table_of(first, second)).split("\n") == [
-        "node  lr    state      duration  cost   loss      val.ok  curve        curve.last",
-        "t-0   1e-3  succeeded  1.5s      -      0.123457  true    [list of 2]  2",
-        "t-1   1e-4  failed     1.5s      $0.25  NaN       -       -            -",
+        "node  lr    state      duration  cost   loss         val.ok  curve        curve.last",
+        "t-0   1e-3  succeeded  1.5s      -      0.123456789  true    [list of 2]  2",
+        "t-1   1e-4  failed     1.5s      $0.25  NaN          -       -            -",
     ]
 
 

@@ -69,7 +69,7 @@ def lines(nodes, numbers, width=80, height=10):
     return [line for line, _ in table_lines(nodes, numbers, T0, width=width, height=height)]
 
 
-@pytest.mark.parametrize("width", [31, 40, 41])
+@pytest.mark.parametrize("width", [30, 31, 40, 41])
 def test_a_number_is_shown_whole_or_named_below_the_table(width):
     numbers = row("t-0", loss=1.23456789e-5, acc=float("nan"), name="a text")
 
