@@ -160,7 +160,18 @@ def left_out_of(group: RunNodeGroupSpec, shape: ClusterShape) -> list[str]:
         *(file for other in shape.on_each_provider() for file in other.boot.env_file),
         *fetched_folders(shape),
         *_sources_of_rows(group, shape),
+        *_folders_of_earlier_steps(group),
     ]
+
+
+def _folders_of_earlier_steps(group: RunNodeGroupSpec) -> Iterator[str]:
+    """Yield patterns for the folders in which a node finds the outputs of the steps in `after`.
+
+    With another `outputs_to`, the copy could have another run's results there, and a command that
+    reads `outputs/trial-*` would take them for those of its own run.
+    """
+    for step in group.after if group.shape.options.get(COPY) else ():
+        yield f"outputs/{glob.escape(folder_name(step))}-[0-9]*"
 
 
 def _sources_of_rows(group: RunNodeGroupSpec, shape: ClusterShape) -> Iterator[str]:

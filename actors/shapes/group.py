@@ -80,7 +80,7 @@ def _checked_spec(name: object, keys: Mapping[str, object]) -> RunNodeGroupSpec:
     each = CheckedOnEach(document, _check)
     document = each.document
     judge_lists(each, is_whole=False)
-    judge_copies(document, each.first, starts=False)
+    judge_copies(document, each.first, starts=False, is_whole=False)
     cautions = [_in_the_call(finding, name) for finding in document.cautions]
     if document.faults:
         faults = (replace(f, found=line_without_secrets(f.found, "")) for f in document.faults)

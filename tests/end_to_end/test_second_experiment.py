@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from cluster_reconciler.actors.cli import output
+
 pytestmark = pytest.mark.process
 
 TRAIN = """
@@ -101,8 +103,41 @@ def test_a_new_evaluation_a_second_sweep_and_a_cleanup_repeat_no_training(user, 
     origin = user.json(f"origin {model}")
     git("clone . ../clone")
     os.chdir("../clone")
-    git(f"checkout {origin['commit']['id']}")
-    git(f"apply {origin['untracked_patch']}")
-    command = ["sh", "-c", origin["command"]]
+    command = ["sh", "-c", " && ".join([*origin["restore"], origin["command"]])]
     subprocess.run(command, env=os.environ | origin["env"] | origin["values"], check=True)
     assert Path("model.json").read_text() == model.read_text()
+
+
+def test_a_second_sweep_in_its_own_folder_evaluates_only_its_own_models(user, trainings):
+    # given a project that does not ignore the outputs of its first sweep, of four models
+    Path(".gitignore").write_text("")
+    user("up a.toml")
+
+    # when a sweep of two is kept apart from those
+    second = Path("b.toml")
+    second.write_text(second.read_text().replace("copy =", 'outputs_to = "outputs/b"\ncopy ='))
+    said = " ".join(user("up b.toml").split())
+
+    assert Path("outputs/b/eval-0/report.txt").read_text() == "counted 2\n"
+    assert 'results in "outputs" are copied as code' in said
+    Path(".gitignore").write_text("outputs/\n")
+    assert "another run" not in user("validate a.toml b.toml")
+
+
+@pytest.mark.parametrize("command", ["status a", "results a --sort loss --top 3"])
+def test_a_narrow_terminal_shows_the_settings_that_differ_beside_a_step_without_any(
+    user, trainings, monkeypatch, command
+):
+    shape = Path("a.toml")
+    shape.write_text(
+        shape.read_text().replace('["report.txt"]', '["report.txt"]\nsummary = "m.json"')
+    )
+    user("up a.toml")
+    monkeypatch.setenv("COLUMNS", "60")
+    monkeypatch.setattr(output, "_is_terminal", lambda _: True)
+
+    user(command)
+
+    table = user.out[user.out.lower().index("node ") :].splitlines()
+    assert table[0].split()[1:3] == ["lr", "seed"] and "batch_size" not in table[0]
+    assert max(map(len, table[:4])) <= 60 and "hidden: " in user.out

@@ -508,12 +508,12 @@ def judge_missing_outputs(document: Document, checked: Checked) -> None:
             document.notice(path, f"{cause}; name its results {how}")
 
 
-def judge_copies(document: Document, checked: Checked, *, starts: bool) -> None:
+def judge_copies(document: Document, checked: Checked, *, starts: bool, is_whole: bool) -> None:
     """Add notices about files that are unexpectedly left out or included when a group's code folder
     (`copy`) is sent to its nodes.
 
-    These are link targets outside the folder, files that match `outputs`, and files that git would
-    treat differently.
+    These are link targets outside the folder, files that match `outputs`, files that git would
+    treat differently, and the results of other runs.
     """
     copy_keys: dict[str, Path] = {}
     outputs: dict[str, dict[_Globs, Path]] = {}
@@ -540,9 +540,12 @@ def judge_copies(document: Document, checked: Checked, *, starts: bool) -> None:
         output_keys = outputs.get(folder, {})
         limit = None if starts else SEARCH_S
         matched = [*_matched_in(folder, document, checked)]
-        links, left_out, of_git = _search(folder, [*output_keys], [*fetched_to], limit, matched)
+        found = _search(folder, [*output_keys], [*fetched_to], limit, matched)
+        links, left_out, of_git, homes = found
         for text in of_git:
             document.caution(key_path, text, LoggedNotice)
+        if homes and is_whole:  # A single group does not know the folders of the others.
+            document.caution(key_path, _notice_on_other_results(homes), LoggedNotice)
         if links := [link for link in links if link not in inputs[folder]]:
             cause = "links that lead out of this folder are copied without their targets"
             remedy = "put the targets into the folder, unless the nodes have them at the same paths"
@@ -578,24 +581,27 @@ def _search(
     fetched_to: Sequence[str],
     limit: float | None,
     matched: Sequence[str],
-) -> tuple[list[str], _LeftOut, list[str]]:
+) -> tuple[list[str], _LeftOut, list[str], list[str]]:
     """Look for surprises in what would be copied from a source folder to the nodes.
 
-    Return three things, or as much of them as was found within `limit` seconds:
+    Return four things, or as much of them as was found within `limit` seconds:
 
     - the symlinks that point outside the folder;
     - for each set of patterns in `outputs`, the files and the folders that it leaves out;
-    - warnings about files that the copy includes or skips differently from git.
+    - warnings about files that the copy includes or skips differently from git;
+    - the copied folders to which another run has fetched its results.
 
     `fetched_to` names the folders of fetched outputs, and `matched` the files of single tasks.
     Neither are part of the copy.
     """
     from cluster_reconciler.executors import copied_files  # noqa: PLC0415  # slow
+    from cluster_reconciler.executors.origins import RESULTS  # noqa: PLC0415
     from cluster_reconciler.executors.provider import ProviderError  # noqa: PLC0415
 
     links: list[str] = []
     left_out: _LeftOut = {}
     of_git: list[str] = []
+    homes: list[str] = []
 
     def search() -> None:
         with suppress(ProviderError):  # The copy itself reports what cannot be read.
@@ -606,12 +612,19 @@ def _search(
                 matches = copied_files.matching(paths, globs)
                 folders = {path for path in matches if os.path.isdir(f"{folder}/{path}")}
                 left_out[globs] = [path for path in matches if path not in folders], [*folders]
+            homes.extend(os.path.dirname(path) for path in paths if path.endswith(f"/{RESULTS}"))
             of_git.extend(_notices_of(copied_files.differences_from_git(folder, skipped)))
 
     searching = threading.Thread(target=search, name="search of copy", daemon=True)
     searching.start()
     searching.join(limit)
-    return sorted(links), left_out.copy(), of_git.copy()
+    return sorted(links), left_out.copy(), of_git.copy(), homes.copy()
+
+
+def _notice_on_other_results(homes: Sequence[str]) -> str:
+    cause = f"another run's results in {some([*map(quoted, homes)], _NAMED_MAX)} are copied as code"
+    remedy = "list them in .gitignore, and bring any that the command needs with inputs"
+    return f"{cause}, so that run can make these jobs stale; {remedy}"
 
 
 def _notices_of(differences: "GitDifferences") -> Iterator[str]:
