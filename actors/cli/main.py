@@ -123,14 +123,8 @@ def _run(
         output.data(parser.completion(options.completion))
     elif options.verb is None:
         parser.error(f"expected a verb: {', '.join(parser.verbs)}")
-    elif options.verb in {"up", "run"} and options.no_wait and not options.detach:
-        parser.error("--no-wait needs -d, which keeps the run in the background")
-    elif options.verb in {"up", "run"} and options.rerun and options.failed:
-        parser.error("--rerun with --failed: leave out --failed, since the failed jobs run anyway")
-    elif options.verb == "up" and options.rerun and options.service and options.report_to is None:
-        parser.error("--rerun with --service would repeat the jobs at each restart; use -d")
-    elif options.disk and (options.machines or options.forget):
-        parser.error("--disk touches no machine; use --machine and --forget without it")
+    elif conflict := _conflict_in(options):
+        parser.error(conflict)
     elif options.verb not in _WITHOUT_STATE and (refusal := _state_refusal(options)):
         from cluster_reconciler.actors.cli.controller.route import report  # noqa: PLC0415  # slow
 
@@ -146,6 +140,23 @@ def _run(
             return _with_standby(call, run_in_fork, output)
         return call()
     return exit_codes.DONE
+
+
+def _conflict_in(options: Options) -> str:
+    """Return the error for options that do not work together, or "" if there are none."""
+    if options.disk and (options.machines or options.forget):
+        return "--disk touches no machine; use --machine and --forget without it"
+    if options.verb not in {"up", "run"}:
+        return ""
+    if options.no_wait and not options.detach:
+        return "--no-wait needs -d, which keeps the run in the background"
+    if options.rerun and options.failed:
+        return "--rerun with --failed: leave out --failed, since the failed jobs run anyway"
+    # `up -d` also launches a service, but only once.
+    is_users_service = options.verb == "up" and options.service and options.report_to is None
+    if options.rerun and is_users_service:
+        return "--rerun with --service would repeat the jobs at each restart; use -d"
+    return ""
 
 
 def _forwarding(words: list[str], options: Options) -> Verb | None:
