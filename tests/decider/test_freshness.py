@@ -646,3 +646,12 @@ def test_a_chosen_task_runs_again_with_its_gang_and_later_steps_but_no_cancelled
         ranks[1]: Along("train", "chosen"),
         kept: Along("train", "after"),
     }
+
+
+def test_a_resuming_start_runs_a_chosen_success_and_the_steps_after_it():
+    steps = Pipeline()
+    assessment = assess(steps.wanted, steps.current, steps.records, steps.outputs)
+
+    running = to_run(assessment, Mode.RESUME, rerun=to_rerun(assessment, {ONE}))
+
+    assert running == {ONE: Along("trial", "chosen"), BEST: Along("trial", "after")}

@@ -61,7 +61,7 @@ def in_a_project(tmp_path, monkeypatch):
 @pytest.fixture(autouse=True)
 def no_scan_of_copied_folders(monkeypatch):
     """A recorded digest includes the path /tmp, and a scan of that would outlast the test."""
-    monkeypatch.setattr(jobs, "_search", lambda *_: ([], {}, []))
+    monkeypatch.setattr(jobs, "_search", lambda *_: ([], {}, [], []))
 
 
 def written(text, name="cluster.toml"):
