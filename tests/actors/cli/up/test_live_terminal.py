@@ -72,7 +72,7 @@ def test_resizing_the_terminal_does_not_duplicate_the_live_view(terminal, scene)
         shell.wait_for(("it failed " * ((columns - 10) // 10)).rstrip())
         shell.wait_for_a_change()  # The second picture shows what the first has left over.
         rows = shell.rows()
-        assert count(rows, "NODE") == count(rows, "web-2") == 1, "\n".join(rows)
+        assert count(rows, "STATE") == count(rows, "web-2") == 1, "\n".join(rows)
 
 
 def test_ctrl_z_clears_the_live_view_and_fg_redraws_it(terminal, scene):
