@@ -99,9 +99,8 @@ class Cluster(RunningCluster):
             resume: keep earlier work, like `up --resume` or `--stale`; needs a store or a name.
             rerun: resume, but run these jobs and the steps after them again, like `up --rerun`.
 
-        Raises ShapeRefused, RunLocked, StartFailed, ValueError for an argument that can't work, or
-        OSError for the trace or the listener.  Everything that was started is then stopped, the
-        swarm too, and the providers are still open.
+        Raises ShapeRefused, RunLocked, StartFailed, ValueError for a bad argument, or OSError for
+        the trace or listener.  All that was started then stops, the swarm too; providers stay open.
         """
         trace = Path(trace) if isinstance(trace, str) else trace
         refuse_wrong_parts(retry, swarm, trace)
@@ -110,9 +109,8 @@ class Cluster(RunningCluster):
             trace=trace,
             trace_limit=checked_trace_limit(trace_limit),
             drain_timeout=duration("drain_timeout", drain_timeout),
-            # With 0, a thread would spin.
-            safety_tick=duration("safety_tick", safety_tick, above=timedelta(0)),
-            lease_check=duration("lease_check", lease_check, above=timedelta(0)),
+            safety_tick=_interval("safety_tick", safety_tick),
+            lease_check=_interval("lease_check", lease_check),
             check_invariants=debug_invariants,
             reclaim_leftovers=reclaim_leftovers,
             standby=frozenset(standby),
@@ -205,3 +203,8 @@ if TYPE_CHECKING:  # The type checker proves that the class satisfies the protoc
 
     def _as_protocol(cluster: Cluster) -> RemovesNodes:
         return cluster
+
+
+def _interval(name: str, value: timedelta | float) -> timedelta:
+    """Return the time between two checks.  With 0, a thread would spin, so that is refused."""
+    return duration(name, value, above=timedelta(0))

@@ -74,8 +74,7 @@ def up(  # noqa: PLR0913 - one keyword for each option of the subcommand
         name: the run's name, which a shape from Python needs.
         providers: tables as under `[providers]`.  Missing ones come from the project's shape file.
         provider: the provider of the groups that name none.
-        resume: keep the successes of earlier runs.  If no job is left, return the ended run.
-            "stale" also repeats the successes that are out of date.
+        resume: keep earlier successes ("stale": only current ones).  An ended run may be returned.
         rerun: resume, but run these jobs, groups or settings again, and the steps after them.
         keep: stay up after the jobs have ended.
         apply: change a run that is up to this shape and code.  Otherwise another shape is refused.
@@ -89,12 +88,9 @@ def up(  # noqa: PLR0913 - one keyword for each option of the subcommand
         ShapeFileError: the shape has faults.
         ControlError: the start was refused, or the wait has failed.
     """
-    if not (isinstance(accept_price, bool) or callable(accept_price)):
-        raise TypeError("accept_price: expected True, False or a function; a limit is a `budget`")
+    _check_callbacks(accept_price, progress)
     refuse_wrong_types(bool, "True or False", keep=keep, apply=apply, restart=restart, wait=wait)
     refuse_wrong_types(str | None, "a name; tables belong in `providers`", provider=provider)
-    if not (progress is None or callable(progress)):
-        raise TypeError("progress: expected a function")
     words = words_of(rerun)
     mode = mode_of(resume, words)
     limit = checked_timeout(timeout)
@@ -297,3 +293,11 @@ def _folder_of_ended(loaded: LoadedShape, status: RunStatus) -> RunFiles:
         return archived.get(Path(status.run.folder)) or next(iter(archived.values()))
     history = history_of(loaded)
     return RecordedSource(history.found, history.starts[-1])
+
+
+def _check_callbacks(accept_price: object, progress: object) -> None:
+    """Raise TypeError unless these arguments of `up` have the right types."""
+    if not (isinstance(accept_price, bool) or callable(accept_price)):
+        raise TypeError("accept_price: expected True, False or a function; a limit is a `budget`")
+    if not (progress is None or callable(progress)):
+        raise TypeError("progress: expected a function")
