@@ -32,15 +32,15 @@ class Role(Enum):
     """What a column is to the reader.  The later roles give way first."""
 
     KEY = auto()
-    """It always stays whole, as the node and the state do."""
+    """The column identifies a row, as the node and its state do, and is never hidden or cut."""
     NAMED = auto()
-    """The user has asked for it, so it always stays."""
+    """The user has named the column in `--sort` or `--columns`, so it is never hidden."""
     NOTE = auto()
-    """It always stays.  Without room, its texts become footnotes."""
+    """The column has remarks, which become footnotes if they do not fit."""
     TAIL = auto()
-    """It comes last, and its beginning always stays.  The caller cuts the lines."""
+    """The last column has a long text, which the caller cuts at the edge of the terminal."""
     URGENT = auto()
-    """It outlasts the settings."""
+    """The column shows trouble or progress, and is hidden only after the settings."""
     SETTING = auto()
     NUMBER = auto()
     DETAIL = auto()

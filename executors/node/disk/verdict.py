@@ -49,7 +49,7 @@ class Item(NamedTuple):
     path: str
     inode: int = 0
     size: int = 0
-    """Its bytes on the disk, without the hard links that an earlier item has too."""
+    """The bytes that the item takes.  A file with hard links counts only for its first item."""
     linked_size: int = 0
     """The part of `size` that has further hard links, and which a removal does not free."""
     last_use: float = 0.0
@@ -76,7 +76,7 @@ class Uses(NamedTuple):
     runs: frozenset[str] = frozenset()
     """The runs that have not ended, as far as the caller or this host can see."""
     other_runs: frozenset[str] = frozenset()
-    """Those of them of which nobody knows what their next nodes ask for."""
+    """The runs whose shapes cannot be read from here, so that they may need any environment."""
     is_starting: bool = False
     """Whether a node is looking for its environment, or building it."""
     doubt: str = ""
