@@ -125,6 +125,21 @@ class ProviderLeft(Struct, frozen=True, gc=False, tag=True):
     """The state of the provider's entry once the task has left."""
 
 
+@final
+class StayOver(Struct, frozen=True, gc=False, tag=True):
+    """The node of a service leaves its entry after the `stay`, to try the earlier ones."""
+
+    provider: ProviderKind
+
+
+@final
+class OverParallel(Struct, frozen=True, gc=False, tag=True):
+    """The node of a service leaves its entry, which holds more nodes than its `parallel`."""
+
+    provider: ProviderKind
+    parallel: int
+
+
 NodeNotice = (
     JobOvertaken
     | PresumptionFailed
@@ -133,6 +148,8 @@ NodeNotice = (
     | FailedOver
     | CalledBack
     | ProviderLeft
+    | StayOver
+    | OverParallel
 )
 
 # -- what a policy has found ----------------------------------------------------------------------

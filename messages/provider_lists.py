@@ -1,15 +1,15 @@
-"""Says when a job cannot have its list of providers, and where its failed tasks may go."""
+"""Says when a group cannot have its list of providers, and where its failed tasks may go."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from enum import Enum, auto
 
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from cluster_reconciler.messages.addresses import references_in
+from cluster_reconciler.messages.addresses import group_of, references_in
 from cluster_reconciler.messages.boot import expected_time
 from cluster_reconciler.messages.group import ListedProvider, RunNodeGroupSpec
-from cluster_reconciler.messages.ids import ProviderKind
+from cluster_reconciler.messages.ids import NodeGroupId, ProviderKind
 from cluster_reconciler.messages.lifecycle import Lifecycle
 from cluster_reconciler.messages.money import Budget
 
@@ -94,6 +94,9 @@ def _of_entries(group: RunNodeGroupSpec) -> Iterator[tuple[str, str]]:
     if first.wait:
         cause = f"{first.provider} comes first, so its wait would only delay the job"
         yield cause, "remove that wait, or put another provider first"
+    if first.stay and not group.boot.is_job:
+        cause = f"{first.provider} comes first, so there is no earlier entry to return to"
+        yield cause, "remove that stay, or put another provider first"
     seen = set()
     for entry in group.providers:
         name = entry.provider
@@ -104,6 +107,8 @@ def _of_entries(group: RunNodeGroupSpec) -> Iterator[tuple[str, str]]:
             yield f"the parallel of {name} is {entry.parallel}", "it must be at least 1"
         if expected := expected_time("wait", entry.wait):
             yield f"the wait of {name} is {entry.wait.total_seconds():g} s", f"give {expected}"
+        if entry.stay is not None and (expected := expected_time("stay", entry.stay)):
+            yield f"the stay of {name} is {entry.stay.total_seconds():g} s", f"give {expected}"
 
 
 def _unsupported(group: RunNodeGroupSpec, entry: ListedProvider) -> Iterator[tuple[str, str, str]]:
@@ -112,9 +117,9 @@ def _unsupported(group: RunNodeGroupSpec, entry: ListedProvider) -> Iterator[tup
         cause = "a job with an open matrix cannot list providers"
         yield "open_matrix", cause, "name one provider, or use matrix and add rows with `apply`"
     elif not lifecycle.is_job:
-        cause = "a service cannot list providers"
-        remedy = 'write one group for each provider, or make it a job with restart = "on-failure"'
-        yield "provider", cause, remedy
+        yield from _unsupported_in_service(group, entry)
+    elif entry.stay:
+        yield "provider", "a task is not moved while it runs, so a job has no stay", "remove stay"
     if lifecycle.together:
         cause = "a gang cannot list providers, since its members must reach each other"
         yield "together", cause, "name one provider, or remove together"
@@ -125,12 +130,36 @@ def _unsupported(group: RunNodeGroupSpec, entry: ListedProvider) -> Iterator[tup
         cause = "a job that lists providers keeps no idle machines"
         yield "idle_timeout", cause, "remove idle_timeout"
     if entry.shape.options.get("workdir"):
-        cause = "a job that lists providers cannot have a workdir, which only one of them may see"
+        cause = "a group that lists providers cannot have a workdir, which only one of them may see"
         remedy = (
             "write copy in its place, and name the files to keep in outputs; "
             'workdir = "" in an entry undoes that of its provider'
         )
         yield "workdir", cause, remedy
+
+
+def _unsupported_in_service(
+    group: RunNodeGroupSpec, entry: ListedProvider
+) -> Iterator[tuple[str, str, str]]:
+    if entry.boot.lifecycle is None:
+        remedy = "give each entry's boot one, or build the group with Group(..., provider=[...])"
+        yield "provider", "a service that lists providers needs a lifecycle", remedy
+    if entry.failover:
+        yield "provider", "a service never uses up its tries", "remove failover"
+    if group.parallel is not None:
+        cause = "a service runs all its nodes at once"
+        yield "parallel", cause, "move parallel into the entry that it should limit"
+
+
+def address_conflicts(
+    group: RunNodeGroupSpec, named: Mapping[NodeGroupId, RunNodeGroupSpec]
+) -> Iterator[tuple[str, str, str]]:
+    """Yield a conflict for each `address:` of the group that names a node of a listed service."""
+    for variable, node in references_in(group.boot.env):
+        other = named.get(group_of(node))
+        if other is not None and other.providers and not other.boot.is_job:
+            cause = f"env {variable} asks for the address of {node}, which may be on any network"
+            yield "env", cause, f"give {other.group_id} one provider"
 
 
 def _differences(group: RunNodeGroupSpec) -> Iterator[tuple[str, str, str]]:
@@ -148,6 +177,8 @@ def _of_the_whole_job(entry: ListedProvider) -> dict[str, object]:
     """Return the settings that must be the same on all providers, by their names in messages."""
     lifecycle = asdict(entry.boot.lifecycle or Lifecycle())
     settings = {key: value for key, value in lifecycle.items() if key not in _MAY_DIFFER}
+    if not entry.boot.is_job:
+        del settings["restart_on"]  # Each kind has its own default for a service.
     settings["copy"] = entry.shape.options.get("copy", "")
     settings["an address in env"] = references_in(entry.boot.env)
     return settings
@@ -161,10 +192,16 @@ def entry_conflicts(
     if entry.parallel is None and (why := _why_needs_parallel(group, entry, facts)):
         yield f"{name} {why}", f'limit its tasks, as in {{ name = "{name}", parallel = 4 }}'
     has_total = budget is not None and budget.total is not None
+    has_rate = budget is not None and budget.per_hour is not None
     if facts.has_prices and not has_total:
-        cause = f"{name} may rent machines while you are away, and nothing limits the whole bill"
-        yield cause, "give the run a total in US dollars, as in budget = { total = 30 }"
-    if facts.supply is Supply.STARTING_QUEUE and facts.finishes_jobs:
+        may_rent = f"{name} may rent machines while you are away"
+        if group.boot.is_job:
+            cause = f"{may_rent}, and nothing limits the whole bill"
+            yield cause, "give the run a total in US dollars, as in budget = { total = 30 }"
+        elif not has_rate:
+            cause = f"{may_rent}, and nothing limits their price"
+            yield cause, "give the run a limit in US dollars, as in budget = { per_hour = 6 }"
+    if facts.supply is Supply.STARTING_QUEUE and facts.finishes_jobs and group.boot.is_job:
         cause = (
             f'with unattended = "finish", queued jobs on {name} start by themselves, '
             "so a task that moves to another provider could run twice"

@@ -23,7 +23,8 @@ from cluster_reconciler.messages.text import listed
 
 def node_event(notice: notices.NodeNotice, node: ManagedNode, at: datetime) -> ClusterEvent:
     """Return the event that tells the user what a rule has decided about this node."""
-    step = Step.MOVED if isinstance(notice, notices.ProviderLeft) else Step.OTHER
+    is_move = isinstance(notice, notices.ProviderLeft | notices.StayOver | notices.OverParallel)
+    step = Step.MOVED if is_move else Step.OTHER
     name = node.record.logical_node_id
     return ClusterEvent(at, EventKind.PROGRESS, name, node.attempt, _about_node(notice), step=step)
 
@@ -53,6 +54,10 @@ def _about_node(notice: notices.NodeNotice) -> str:
             return why_called_back(notice)
         case notices.ProviderLeft(provider, availability):
             return why_moved(provider, availability)
+        case notices.StayOver(provider):
+            return f"its stay on {provider} is over, so it tries the earlier providers again"
+        case notices.OverParallel(provider, parallel):
+            return f"leaves {provider}, which holds more nodes than its parallel = {parallel}"
         case _:
             assert_never(notice)
 

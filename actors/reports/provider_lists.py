@@ -73,6 +73,9 @@ class EntryStatus(Struct, frozen=True, gc=False):
     is_pausing: bool = False
     """Whether a failing entry still gets a single task after each pause."""
     no_move: NoMove | None = None
+    is_service: bool = False
+    stay_left: timedelta | None = None
+    """The time until a node may leave for an earlier entry.  It is zero once the `stay` is over."""
 
 
 def entry_statuses(
@@ -110,6 +113,8 @@ def entry_statuses(
                 billing=tuple(sorted(billed.intersection(waiting), key=natural_order)),
                 is_pausing=until is not None and until < END_OF_TIME,
                 no_move=backlog.no_moves.get(entry.provider),
+                is_service=not entry.boot.is_job,
+                stay_left=_stay_left(entry, backlog, now),
             )
 
 
@@ -149,6 +154,13 @@ def _state_of(entry: ListedProvider, group: NodeGroupId, state: ClusterState) ->
 
 def _time_until(moment: datetime, now: datetime) -> timedelta:
     return timedelta(seconds=max(1, ceil((moment - now).total_seconds())))
+
+
+def _stay_left(entry: ListedProvider, backlog: Backlog, now: datetime) -> timedelta | None:
+    ends_at = backlog.stay_ends.get(entry.provider)
+    if ends_at is None or entry.stay is None:
+        return None
+    return _time_until(ends_at, now) if ends_at > now else timedelta(0)
 
 
 def wait_for_provider(group: NodeGroupId, state: ClusterState, desired: ExpandedShape) -> ShownWait:
@@ -197,7 +209,7 @@ def _any_of(names: Sequence[str]) -> str:
 
 def entry_text(entry: EntryStatus) -> str:
     """Say what the entry does, and if it takes no task, why not and what would change that."""
-    text = _state_text(entry)
+    text = _state_text(entry) + _stay_text(entry)
     if entry.state in {Availability.OPEN, Availability.AT_LIMIT, Availability.FULL}:
         return text
     # An entry that takes no task may still have some.
@@ -208,9 +220,22 @@ def entry_text(entry: EntryStatus) -> str:
     return text
 
 
+def _stay_text(entry: EntryStatus) -> str:
+    if entry.stay_left is None or not entry.running:
+        return ""
+    if entry.stay_left:
+        return f"; a node may return to an earlier entry in {format_duration(entry.stay_left)}"
+    return "; a node returns to an earlier entry once that has room and all nodes run"
+
+
+def _noun(entry: EntryStatus) -> str:
+    return "node" if entry.is_service else "task"
+
+
 def _state_text(entry: EntryStatus) -> str:
+    noun = _noun(entry)
     error = f"; last error: {entry.last_error}" if entry.last_error else ""
-    opens = "works; takes further tasks" if entry.running else "opens"
+    opens = f"works; takes further {noun}s" if entry.running else "opens"
     match entry.state:
         case Availability.OPEN | Availability.AT_LIMIT:
             return _activity(entry, error)
@@ -220,15 +245,16 @@ def _state_text(entry: EntryStatus) -> str:
             return f"full: it has given no machine, and is still being asked{error}"
         case Availability.CLOSED if entry.opens_in:
             when = format_duration(entry.opens_in)
-            return f"{opens} in {when} if tasks still wait; a lower wait opens it sooner"
+            return f"{opens} in {when} if {noun}s still wait; a lower wait opens it sooner"
         case Availability.CLOSED:
-            return f"{opens} once a task has waited for {format_duration(entry.wait)}"
+            return f"{opens} once a {noun} has waited for {format_duration(entry.wait)}"
         case Availability.RESTING:
             when = format_duration(entry.opens_in or timedelta(seconds=1))
-            return f"full: a task got no machine there, so it is not asked for {when}{error}"
+            return f"full: a {noun} got no machine there, so it is not asked for {when}{error}"
         case Availability.FAILING:
             way_out = f"{_resume(entry)} lets it back in"
-            return f"set aside: tasks have failed on it{_next_chance(entry)}; {way_out}{error}"
+            cause = "its machines were unusable" if entry.is_service else "tasks have failed on it"
+            return f"set aside: {cause}{_next_chance(entry)}; {way_out}{error}"
         case Availability.BUDGET_SPENT:
             return "set aside: the budget is spent; raise budget.total and `apply`"
         case _:
@@ -246,7 +272,7 @@ def _next_chance(entry: EntryStatus) -> str:
 
 
 def _no_move_text(entry: EntryStatus, reason: NoMove) -> str:
-    text = "no task leaves a scheduler's queue for it"
+    text = f"no {_noun(entry)} leaves a scheduler's queue for it"
     match reason:
         case NoMove.ONLY_FAILED:
             return f"{text}, since tasks have only failed here; {_resume(entry)} forgets that"
@@ -275,4 +301,4 @@ def _activity(entry: EntryStatus, error: str) -> str:
         return f"holds {entry.waiting[0]}, which waits for {entry.waits_for}"
     if entry.waiting:
         return f"holds {entry.waiting[0]}, which is starting or ending{error}"
-    return "open, and has no task"
+    return f"open, and has no {_noun(entry)}"

@@ -108,6 +108,8 @@ def _keys_with_list(group: RunNodeGroupSpec) -> dict[str, Any]:
         table = {"name": entry.provider, "parallel": entry.parallel, "wait": entry.wait}
         if entry.failover:  # Older releases refuse the key, so it is written only if it is needed.
             table["failover"] = True
+        if entry.stay:
+            table["stay"] = entry.stay
         table |= {key: there.get(key, {}) for key in LONG_FORMS if there.get(key) != keys.get(key)}
         entries.append(table)
     return keys | {"provider": entries}

@@ -84,6 +84,8 @@ class GroupPlan(Struct, frozen=True):
     """The entries of the job's list of providers, each with its `wait` and `parallel`."""
     only_on: tuple[str, ...] = ()
     """The providers whose tasks start again, if the edit spares those on the job's others."""
+    gets_first_list: bool = False
+    """Whether a service gets a list of providers, and its nodes must be replaced for that alone."""
 
 
 class NodePlan(Struct, frozen=True, gc=False):

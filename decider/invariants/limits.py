@@ -57,12 +57,12 @@ def check_limits(observed: ClusterState, desired: ExpandedShape, plan: Reconcile
                 asking.setdefault((provider, releases), []).append(action.node)
         elif isinstance(action, BeginDelete):
             node = observed.nodes[action.node]
-            if awaits_repair(node, desired.nodes.get(action.node)):
+            if awaits_repair(node, _wanted(node, desired)):
                 asking.setdefault((node.record.group_id, None), []).append(action.node)
     held_back: dict[Gate, list[LogicalNodeId]] = {}
     for node_id in plan.held_back:
         node = observed.nodes[node_id]
-        if awaits_repair(node, desired.nodes.get(node_id)):
+        if awaits_repair(node, _wanted(node, desired)):
             held_back.setdefault((node.record.group_id, None), []).append(node_id)
             continue
         stops = node.life is not None and node.life.may_run and not node.life.runs
@@ -82,6 +82,13 @@ def check_limits(observed: ClusterState, desired: ExpandedShape, plan: Reconcile
         first = min((_turn(observed.nodes[node_id]) for node_id in others), default=None)
         in_turn = last is None or first is None or last < first
         assert in_turn, f"{others[0]}: held back at {gate} out of turn, {first} behind {last}"
+
+
+def _wanted(node: ManagedNode, desired: ExpandedShape) -> LogicalNodeSpec | None:
+    """Return the spec that the node should have on its present provider, if it may stay there."""
+    if node.record.desired.provider in desired.out_of_budget:
+        return None
+    return desired.spec_for(node.record.logical_node_id, node)
 
 
 def _limit(gate: Gate, observed: ClusterState, desired: ExpandedShape) -> float:

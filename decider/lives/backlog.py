@@ -9,6 +9,8 @@ Only a request shows for certain whether a provider has a machine.  So an entry 
 is asked for one at a time, and later entries wait for its answer.  The task that it refuses stays
 there and keeps asking, until the rules of `moves.py` take it away.
 
+A service's nodes queue like tasks.  `policies/services.py` has what they need besides.
+
 The work grows with the tasks that have an attempt or get one, so a long queue costs nothing.
 """
 
@@ -23,6 +25,7 @@ from cluster_reconciler.decider.lives.entries import (
     count_queued,
     entries_now,
     is_in_scheduler_queue,
+    served_wait,
 )
 from cluster_reconciler.decider.lives.groups import Condition, Groups
 from cluster_reconciler.decider.plan import ExpandedShape
@@ -128,6 +131,9 @@ class Survey:
         waiting = (task.record.logical_node_id for entry in self.entries for task in entry.waiting)
         some_task_waits = self._queued or any(task in desired.nodes for task in waiting)
         self._since = (self.old.since or now) if some_task_waits else None
+        self._is_service = not desired.lives[name].boot.is_job
+        if self._is_service and (served := served_wait(name, observed, desired)) is not None:
+            self._since = min(old.since or now, now - served)
         self.visits = self._open_visits() if some_task_waits and old.visits else {}
         self._idle_since = (self.old.idle_since or now) if self._is_idle() else None
         self._usable = self._find_usable()
@@ -176,7 +182,7 @@ class Survey:
         """Set no entry aside without an alternative, so that a job that fails everywhere ends."""
         records = self.old.records.items()
         failing = {name: one.set_aside_until for name, one in records if one.set_aside_until}
-        if failing and any(map(self._is_alternative, self.entries)):
+        if failing and (self._is_service or any(map(self._is_alternative, self.entries))):
             return {name: until for name, until in failing.items() if name in self._usable}
         return {}
 
@@ -250,7 +256,10 @@ class Survey:
         if entry.provider not in self._set_aside:
             return True
         # After its pause it gets a single task, which shows whether it works again.
-        return not (self.is_set_aside(entry) or entry.attempts or given)
+        is_on_trial = bool(entry.attempts)
+        if self._is_service:  # Its nodes from before the pause never end.
+            is_on_trial = not all(node.record.ready for node in entry.attempts)
+        return not (self.is_set_aside(entry) or is_on_trial or given)
 
     def has_taker(self, entry: Entry) -> bool:
         """Return whether a queued task would use a free place at the entry."""

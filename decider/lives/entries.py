@@ -15,6 +15,7 @@ from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.retry import later
 from cluster_reconciler.decider.state import (
     ACTIVE,
+    DESTROYED,
     ClusterState,
     InQueue,
     ManagedNode,
@@ -122,6 +123,7 @@ class Entry:
         self.parallel = listed.parallel
         self.wait = listed.wait
         self.failover = listed.failover
+        self.stay = listed.stay
         self.attempts = attempts
         """All of the job's tasks on this provider, in no particular order."""
         self.waiting = sorted(filter(lacks_machine, attempts), key=_BY_AGE)
@@ -186,3 +188,26 @@ def count_queued(
         if group_of(service) != name and address_of(service, observed, desired) is None:
             return 0
     return groups.machines_needed(name, desired)
+
+
+def served_wait(
+    name: NodeGroupId, observed: ClusterState, desired: ExpandedShape
+) -> timedelta | None:
+    """Return the wait that a service has served, or None if no node is about to need a machine.
+
+    A node that is losing its machine has waited for that entry once, and does not wait again.  Nor
+    does one from before the service had a list, which has no `life`.  The nodes of a removed entry
+    share one wait, although a rolling update replaces them one by one.
+    """
+    entries = desired.provider_lists[name]
+    waits = []
+    for node_id in desired.members[name]:
+        node = observed.nodes.get(node_id)
+        if node is None or node.record.stage is DESTROYED or node_id not in desired.nodes:
+            continue
+        entry = entries.get(node.record.desired.provider)
+        if entry is None:
+            waits.append(timedelta(0))
+        elif not is_live(node) and (node.life is None or not lacks_machine(node)):
+            waits.append(entry.wait)
+    return max(waits, default=None)

@@ -171,12 +171,16 @@ class Moves:
                 if task.deleting_since is not None:
                     yield later(task.deleting_since, ANSWER_TIME)
 
-    def with_looks(self, backlog: Backlog) -> Backlog:
-        """Return the backlog with the entries to watch, and without the looks at any other."""
-        if not (self._watched or self._no_moves or backlog.watched or backlog.no_moves):
+    def with_looks(self, backlog: Backlog, further: dict[ProviderKind, LogicalNodeId]) -> Backlog:
+        """Return the backlog with the entries to watch, and without the looks at any other.
+
+        `further` has the entries that are watched for a service's running nodes.
+        """
+        watched = self._watched | further
+        if not (watched or self._no_moves or backlog.watched or backlog.no_moves):
             return backlog
-        seen = {name: room for name, room in backlog.seen.items() if name in self._watched}
-        return replace(backlog, watched=self._watched, seen=seen, no_moves=self._no_moves)
+        seen = {name: room for name, room in backlog.seen.items() if name in watched}
+        return replace(backlog, watched=watched, seen=seen, no_moves=self._no_moves)
 
     def moments(self) -> Iterator[datetime]:
         """Yield the times at which a task may move."""

@@ -40,7 +40,7 @@ def with_time_to_stop(
     repeats the task.  The extension ends within the budget's margin, early enough to fetch outputs.
     """
     spec = task.record.desired
-    is_listed = spec.group_id in desired.provider_lists
+    is_listed = spec.group_id in desired.provider_lists and spec.boot.is_job
     may_be_repeated = is_listed and desired.is_unfunded(spec) and not life_of(task).has_succeeded
     _, margin_ends = budget_step(observed.account, desired.shape, now)
     if not (may_be_repeated and margin_ends and task.pending and task.cancel_deadline):

@@ -2,6 +2,8 @@
 
 The rules are in `lives/`: `backlog.py` places the queued tasks, `moves.py` the waiting ones and
 `failover.py` the failed ones.  `failing_providers.py` sets entries aside.
+
+A service's nodes count as tasks here.  Their further rules are in `services.py`, beside this file.
 """
 
 from collections.abc import Collection, Iterator
@@ -32,6 +34,7 @@ from cluster_reconciler.decider.notices import (
     ProviderSetAside,
 )
 from cluster_reconciler.decider.plan import ExpandedShape
+from cluster_reconciler.decider.policies.services import Departures, Pauses, stalled_repairs
 from cluster_reconciler.decider.retry import END_OF_TIME
 from cluster_reconciler.decider.revision import UNCHANGED, NodeRevision, Revision, Situation
 from cluster_reconciler.decider.state import (
@@ -78,6 +81,8 @@ class _JobIndex:
     def __init__(self) -> None:
         self.history = ProviderHistory()
         self.failovers = Failovers(self.history)
+        self.pauses = Pauses()
+        """What a service has in place of the history."""
         self.records: dict[ProviderKind, TrackRecord] | None = None
         """The history's summary of each entry, or None if it must be made anew."""
         self.paid_known = 0
@@ -108,7 +113,7 @@ class _JobStep(NamedTuple):
     """The changes for one job that come before the plan."""
 
     backlog: Backlog
-    leaving: list[ManagedNode]
+    nodes: list[NodeRevision]
     moments: list[datetime]
 
 
@@ -128,6 +133,8 @@ class ListPolicy:
 
     def fold(self, situation: Situation, task: ManagedNode, news: NodeObservation) -> ManagedNode:
         """Return the task with `news` folded in, and note what that says about its provider."""
+        if not situation.desired.lives[task.record.group_id].boot.is_job:
+            return self._index_of(task).pauses.fold(situation, task, news)
         if task.failed_rentals >= RENTALS_MAX - 1 and _has_alternative(task, situation.state):
             # One more unusable machine would fail the task, so its provider takes the blame.
             excused = fold_fairly(situation, replace(task, failed_rentals=0), news)
@@ -137,6 +144,13 @@ class ListPolicy:
                 job.records = None
                 return replace(excused, failed_rentals=0)
         return with_provider_setback(task, with_answer(fold_fairly(situation, task, news), news))
+
+    def _index_of(self, node: ManagedNode) -> _JobIndex:
+        """Return the index of the node's group.  A report may come before its first cycle."""
+        name = node.record.group_id
+        if name not in self._jobs:
+            self._jobs[name] = _JobIndex()
+        return self._jobs[name]
 
     def note(self, old: ManagedNode, new: ManagedNode, desired: ExpandedShape) -> None:
         """Update the indexes after a node has changed."""
@@ -150,6 +164,7 @@ class ListPolicy:
             return UNCHANGED
         for job in self._jobs.values():
             job.history.unusable.difference_update(providers)
+            job.pauses.resume(providers)
         self._desired = None
         state = situation.state
         backlogs = {name: _reopened(old, providers) for name, old in state.backlogs.items()}
@@ -193,6 +208,7 @@ class ListPolicy:
         if earlier := self._jobs.get(name):
             job.history.unusable = earlier.history.unusable
             job.announced = earlier.announced
+            job.pauses = earlier.pauses
         return job
 
     def find_room(self, situation: Situation) -> Revision:
@@ -203,7 +219,7 @@ class ListPolicy:
         groups = situation.groups()
         backlogs = {}
         notices: list[PolicyNotice] = []
-        leaving: list[NodeRevision] = []
+        nodes: list[NodeRevision] = []
         moments: list[datetime] = []
         for name in situation.desired.provider_lists:
             old = state.backlogs.get(name) or Backlog()
@@ -212,12 +228,12 @@ class ListPolicy:
             step = self._advance(name, old, groups, situation)
             backlogs[name] = step.backlog
             notices += _changed_verdicts(name, step.backlog, self._jobs[name])
-            leaving += (_leaving(task, step.backlog) for task in step.leaving)
+            nodes += step.nodes
             moments += step.moments
         return Revision(
             state=replace(state, backlogs=backlogs),
             notices=notices,
-            nodes=leaving,
+            nodes=nodes,
             replan=[task for backlog in backlogs.values() for task in backlog.assigned],
             wake_at=min((at for at in moments if at > situation.now), default=None),
         )
@@ -226,6 +242,9 @@ class ListPolicy:
         self, name: NodeGroupId, desired: ExpandedShape
     ) -> dict[ProviderKind, TrackRecord]:
         job = self._jobs[name]
+        if not desired.lives[name].boot.is_job:
+            providers = desired.lives[name].provider_names
+            return {at: job.pauses.record(at, is_paid=at in self._paid) for at in providers}
         if job.records is not None and job.paid_known == len(self._paid):
             return job.records
         has_one_try = (desired.lives[name].boot.lifecycle or Lifecycle()).tries == 1
@@ -253,8 +272,19 @@ class ListPolicy:
             rested = after_move(survey.backlog(), move, now)
             survey = Survey(rested, name, groups, state, desired, now, failovers=failovers)
             moves = Moves(survey)
-        backlog = moves.with_looks(survey.backlog())
-        return _JobStep(backlog, leaving, [*survey.moments(), *moves.moments()])
+        backlog = survey.backlog()
+        nodes = [_leaving(task, backlog) for task in leaving]
+        moments = [*survey.moments(), *moves.moments()]
+        if desired.lives[name].boot.is_job:
+            return _JobStep(moves.with_looks(backlog, {}), nodes, moments)
+        departures = Departures(survey, name, groups, situation)
+        backlog = replace(backlog, stay_ends=departures.stay_ends)
+        repairs = [*stalled_repairs(name, situation)]
+        given_up = [NodeRevision(replace(n, under_repair=False)) for n, at in repairs if at <= now]
+        # These could name the same node.  A departure brings another cycle, which finds the rest.
+        nodes = nodes or departures.leaving() or given_up
+        moments += (*departures.moments(), *(at for _, at in repairs))
+        return _JobStep(moves.with_looks(backlog, departures.watched()), nodes, moments)
 
 
 def see_room(situation: Situation, look: RoomSeen) -> Revision:

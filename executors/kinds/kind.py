@@ -38,6 +38,8 @@ class GroupTable(RunNodeGroupSpec, frozen=True):
 
     They are moved here so that they are not validated.
     """
+    is_listed: bool = False
+    """Whether this is one entry of a list, whose other providers take what does not fit here."""
     is_sampled: bool = False
     """Whether `matrix` holds only a sample of the group's `count` rows, for `validate`."""
     matrix_files: MatrixFiles | None = None

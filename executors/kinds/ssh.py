@@ -181,10 +181,15 @@ def _must_fit(groups: Collection[GroupTable]) -> set[str]:
 
     Normally those are just the groups with `together = true`, since other jobs can take turns.  But
     if any group is a long-running service, every group is returned, because jobs could otherwise
-    occupy the room that the service needs.
+    occupy the room that the service needs.  A service that lists providers may go elsewhere.
     """
-    has_service = any(group.count and group.of_lifecycle("restart") == "always" for group in groups)
+    groups = [group for group in groups if not (group.is_listed and _is_service(group))]
+    has_service = any(group.count and _is_service(group) for group in groups)
     return {group.group_id for group in groups if has_service or group.of_lifecycle("together")}
+
+
+def _is_service(group: GroupTable) -> bool:
+    return bool(group.of_lifecycle("restart") == "always")
 
 
 def _hosts(settings: Values) -> dict[str, SshHost]:

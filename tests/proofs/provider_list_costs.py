@@ -1,4 +1,4 @@
-"""Measure what it costs a sweep to list several providers.
+"""Measure what it costs a sweep or a service to list several providers.
 
 simulated  200 tasks of mixed lengths on three free providers, against one queue for their machines
 real       60 tasks of 5 s on two local slots and two SSH hosts, beside GNU parallel
@@ -6,6 +6,8 @@ planning   the driver's CPU time for each job that ends among 10 000, against on
 queue      a simulated job's start after 3 h in a queue while its other entries stay full, against
            the queue alone
 failover   simulated sweeps whose tasks fit only some providers, without `failover` and with it
+service    a simulated fortnight of 8 workers on a lab, spot and on-demand machines, with outages:
+           its cost against ideal placement, and the share of the time that the workers are up
 
 The exit code is 1 if an aim is missed.
 """
@@ -29,6 +31,7 @@ from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.executors.providers.ssh.placement import PAUSE_S
 from cluster_reconciler.messages.group import ListedProvider
+from tests.kits.decider import listed_services
 from tests.kits.decider.several_providers import entry
 from tests.kits.decider.unfit_providers import HOUR, SCENES, minutes_to_start
 from tests.kits.ssh.hosts import Lab
@@ -40,6 +43,13 @@ LENGTHS_S = (10, 30, 60, 120, 600)
 TASKS = 60
 TASK_S = 5
 IDEAL_S = TASKS * TASK_S / 4
+WORKERS = 8
+PRICES = {"spot": 0.3, "demand": 1.0}
+OUTAGES = {"lab": (168, 6, 4), "spot": (72, 1, 99)}
+"""The mean hours between a provider's outages, the hours that one lasts, and its slots otherwise."""
+SPOT_LASTS_H = 48
+COST_AIM = 1.1
+UP_AIM = 0.994
 
 
 class Hosts(MemoryProvider):
@@ -221,6 +231,79 @@ def failover():
         print(f"  {name}: {scene(False)} without the key, {scene(True)} with it", flush=True)
 
 
+class Fortnight(listed_services.Workers):
+    """Runs workers through invented outages, without the checks of invariants."""
+
+    def __init__(self, seed, stay):
+        entries = (
+            listed_services.entry("spot", WORKERS, wait=300, stay=stay),
+            listed_services.entry("demand", WORKERS, wait=600, stay=stay),
+        )
+        super().__init__(listed_services.workers(WORKERS, "lab", *entries), lab=4, boot_s=360)
+        for name, price in PRICES.items():
+            self.at[name].prices = (price,)
+        for name in "lab", *PRICES:
+            self.at[name].asks_again_s = 120
+        driver = self.cluster._driver
+        driver._guard = None
+        driver.planning._always = False
+        self.cluster._world.recording = None
+        self._chance = random.Random(seed)
+        self._back_at = dict.fromkeys(OUTAGES, 0)
+        self.ideal_cost = 0.0
+        self.down_s = 0.0
+        self.hours = 14 * 24
+
+    def check(self):
+        pass
+
+    def live_through(self):
+        for hour in range(self.hours):
+            self._disturb(hour)
+            price = PRICES["spot" if self.at["spot"].slots else "demand"]
+            self.ideal_cost += (WORKERS - self.at["lab"].slots) * price
+            self._run_an_hour()
+        return self
+
+    def _disturb(self, hour):
+        for name, (every, lasts, slots) in OUTAGES.items():
+            if self._chance.random() < 1 / every:
+                self._back_at[name] = hour + lasts
+                self.at[name].slots = 0
+                self.vanish(name)
+            elif self._back_at[name] <= hour:
+                self.at[name].slots = slots
+        if self._chance.random() < self.at["spot"].world.size / SPOT_LASTS_H:
+            self.vanish("spot", 1)
+
+    def _run_an_hour(self):
+        end = self.now + timedelta(hours=1)
+        self.settle()
+        while self.now < end:
+            step = min(end, self.due_at or end) - self.now
+            self.down_s += (WORKERS - len(self.ready)) * step.total_seconds()
+            self.run(step)
+
+    @property
+    def up_share(self):
+        return 1 - self.down_s / (WORKERS * self.hours * HOUR)
+
+
+def service(turns):
+    """Return whether the fortnights with `stay` meet both aims, taken together."""
+    totals = {}
+    for words, stay in ("without stay", None), ('stay = "4h"', 4 * HOUR):
+        runs = [Fortnight(seed, stay).live_through() for seed in range(turns)]
+        cost = statistics.mean(run.cost for run in runs)
+        ideal = statistics.mean(run.ideal_cost for run in runs)
+        up_share = statistics.mean(run.up_share for run in runs)
+        print(f"  {words}: ${cost:.0f}, at best ${ideal:.0f}; up {up_share:.2%}", flush=True)
+        totals[stay] = cost / ideal, up_share
+    ratio, up_share = totals[4 * HOUR]
+    print(f"service: {ratio:.3f}, aim {COST_AIM}; up {up_share:.2%}, aim {UP_AIM:.1%}", flush=True)
+    return ratio <= COST_AIM and up_share >= UP_AIM
+
+
 PARTS = {
     "simulated": (simulated, 1.05),
     "real": (real, 1.15),
@@ -231,14 +314,18 @@ PARTS = {
 
 def main():
     parser = parser_of(".provider_list_costs", __doc__)
-    parser.add_argument("part", nargs="?", choices=[*PARTS, "failover"], help="only this one")
+    names = [*PARTS, "failover", "service"]
+    parser.add_argument("part", nargs="?", choices=names, help="only this one")
     parser.add_argument("--turns", type=int, default=3, help="the median of so many counts (3)")
     options = parser.parse_args()
     logger.disable("cluster_reconciler")
     has_missed = False
-    for name in [options.part] if options.part else [*PARTS, "failover"]:
+    for name in [options.part] if options.part else names:
         if name == "failover":  # It prints counts, and has no aim.
             failover()
+            continue
+        if name == "service":  # It has two aims.
+            has_missed |= not service(options.turns)
             continue
         measure, aim = PARTS[name]
         ratio = measure(options.turns)

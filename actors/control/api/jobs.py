@@ -239,6 +239,8 @@ def awaited_at_start(
         if node.is_pool:
             # Only the pool node, not its tasks, shows why the machine is missing.
             return served_by(node.group) not in begun
+        if node.wait_kind == WaitKind.PROVIDER and not node.is_job:
+            return True  # Unlike a task, it does not wait for others to end.
         if node.state in {"stopped", "queued"} or node.wait_kind == WaitKind.NAMED_NODES:
             return False
         if node.is_job and node.node not in unwanted:

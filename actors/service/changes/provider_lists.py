@@ -1,6 +1,6 @@
 """Tells a plan where the tasks of jobs that list providers are, and what a new list does."""
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 
 from cluster_reconciler.actors.shapes.comparison import PlacedTask
@@ -44,6 +44,22 @@ def leaving_lines(report: PlanReport, shape: ClusterShape, nodes: _Nodes) -> Ite
         )
     for provider, names in waiting.items():
         yield printable(f"! {listed(names)} would stop waiting at {provider}")
+
+
+def surplus_lines(shape: ClusterShape, nodes: _Nodes) -> Iterator[str]:
+    """Say how many nodes of each service would leave an entry because of its `parallel`."""
+    for group in shape.groups:
+        if group.boot.is_job or not group.providers:
+            continue
+        wanted = filter(None, map(nodes.get, shape.tasks_of(group)))
+        held = Counter(node.record.desired.provider for node in wanted if is_live(node))
+        for entry in group.providers:
+            if entry.parallel is not None and held[entry.provider] > entry.parallel:
+                surplus = counted(held[entry.provider] - entry.parallel, "node")
+                yield printable(
+                    f"! {surplus} of {group.group_id} would leave {entry.provider} at once, "
+                    f"because of its parallel = {entry.parallel}"
+                )
 
 
 def new_failovers(old: ClusterShape, new: ClusterShape) -> list[tuple[str, str]]:

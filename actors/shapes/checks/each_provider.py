@@ -78,6 +78,7 @@ class CheckedOnEach:
                     wait=entry.wait,
                     has_own_keys=bool(entry.group_keys),
                     failover=entry.failover,
+                    stay=entry.stay,
                 )
             )
         return replace(first, parallel=listed.parallel, providers=tuple(providers))

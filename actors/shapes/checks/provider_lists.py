@@ -1,22 +1,24 @@
 """Checks each list of providers as a whole, after its job was checked on each provider."""
 
 import os
+from collections.abc import Mapping
 from functools import partial
 
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.shapes.checks.each_provider import CheckedOnEach
-from cluster_reconciler.actors.shapes.checks.jobs import DECISIVE, as_it_runs
+from cluster_reconciler.actors.shapes.checks.jobs import DECISIVE, as_it_runs, key_path_of
 from cluster_reconciler.executors.durations import FINISH
 from cluster_reconciler.executors.kinds import kind_of
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.kinds.key import Path, as_text
 from cluster_reconciler.executors.kinds.kind import GroupTable
 from cluster_reconciler.executors.kinds.paths import full_path
-from cluster_reconciler.messages import RunNodeGroupSpec
+from cluster_reconciler.messages import NodeGroupId, RunNodeGroupSpec
 from cluster_reconciler.messages.provider_lists import (
     ProviderFacts,
     Supply,
+    address_conflicts,
     entry_conflicts,
     list_conflicts,
 )
@@ -40,19 +42,40 @@ def judge_lists(each: CheckedOnEach, *, is_whole: bool) -> None:
     # An invalid value is read as unset, which would give misleading errors here.
     if document.has_fault_in([*DECISIVE, "copy", "gpu", "budget"]):
         return
+    listed = {}
     for path in each.first.lists:
         if document.has_fault((*path, "provider")):
             continue
         group = each.spec(path, partial(_outline, document.file))
+        listed[group.group_id] = group
         for key, cause, remedy in list_conflicts(group):
             is_written = (*path, key) in document.positions
             key_path = (*path, key if is_written else "provider")
             if key == "workdir" and is_written:
                 document.forget(key_path)  # It is of no use to move it to a provider's table.
             document.conflict(key_path, cause, remedy)
-        if is_whole and group.boot.is_job:
+        if is_whole:
             _judge_entries(each, path, group)
+            _judge_stays(each, path, group)
         _judge_failover(each, path, group)
+    _judge_addresses(each, listed)
+
+
+def _judge_addresses(each: CheckedOnEach, listed: Mapping[NodeGroupId, RunNodeGroupSpec]) -> None:
+    document = each.document
+    for path, table in each.first.groups.items():
+        for key, cause, remedy in address_conflicts(as_it_runs(document.file, table), listed):
+            document.conflict(key_path_of(document, path, key), cause, remedy)
+
+
+def _judge_stays(each: CheckedOnEach, path: Path, group: RunNodeGroupSpec) -> None:
+    """Add a notice for each later entry of a service that rents, and would keep its nodes."""
+    if group.boot.is_job:
+        return
+    for entry in each.first.lists[path].entries[1:]:
+        if kind_of(entry.kind).rents and not entry.stay:
+            cause = f"nodes on {entry.name} keep their rentals when an earlier entry has room again"
+            each.document.notice(entry.path, f'{cause}; with stay = "1h" they return')
 
 
 def _judge_failover(each: CheckedOnEach, path: Path, group: RunNodeGroupSpec) -> None:

@@ -464,6 +464,13 @@ class EntryKeys(TypedDict, total=False):
         bool,
         Key("This provider also takes the tasks that have used up their tries on another."),
     ]
+    stay: Annotated[
+        Duration | None,
+        Key(
+            "How long a service's nodes stay here before one tries the earlier providers again.",
+            expected=partial(expected_time, "stay"),
+        ),
+    ]
 
 
 ENTRY_KEYS = declared(EntryKeys)

@@ -189,12 +189,13 @@ def lifecycle_of(file: str, group: GroupTable) -> Lifecycle | None:
 
     Return None for a service that leaves them all at their defaults.  That also holds if the file
     states a default explicitly, so that adding such a line does not cause the nodes to be replaced.
+    A service that lists providers needs one to queue like a job, and restarts as it would without.
     """
     given = {name: value for name, value in group.short.items() if name in LIFECYCLE_KEYS}
     long = group.boot.lifecycle
     stays = given.get("restart_on", group.kind_restarts_on) == "same-machine"
     always_has_one = bool(long or group.after or stays)
-    if not (given or always_has_one):
+    if not (given or always_has_one or group.is_listed):
         return None
     written = replace(long or Lifecycle(), **{k: v for k, v in given.items() if v not in EMPTY})
     lifecycle = replace(
@@ -205,6 +206,8 @@ def lifecycle_of(file: str, group: GroupTable) -> Lifecycle | None:
     )
     if always_has_one or not _is_plain_service(lifecycle):
         return _with_local_paths(file, group, lifecycle)
+    if group.is_listed:
+        return _with_local_paths(file, group, replace(lifecycle, restart_on="new-machine"))
     return None
 
 

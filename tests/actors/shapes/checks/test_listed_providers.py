@@ -146,7 +146,7 @@ REFUSED = {
     "an integer from 1": (9, text_of(FOUR.replace("= 8", "= 0"))),
     "from 0 to 7 days": (10, text_of(FOUR.replace("40m", "400h"))),
     "lab comes first": (6, text_of('[{ name = "lab", wait = 1 }, "process"]')),
-    "a service cannot": (6, text_of(job="")),
+    "a job has no stay": (6, text_of('["lab", { name = "process", stay = "1h" }]')),
     "a gang cannot": (5, text_of(FOUR, "together = true", job='restart = "never"')),
     "remove reuse": (5, text_of(FOUR, "reuse = true")),
     "an open matrix": (5, text_of(FOUR, "open_matrix = true", job='restart = "never"')),

@@ -1,0 +1,486 @@
+"""A service that lists providers: where its nodes start, come back and return to."""
+
+from datetime import timedelta
+
+import pytest
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.reports.provider_lists import entry_text
+from cluster_reconciler.actors.testing.words import group, shape
+from cluster_reconciler.decider import expand_shape
+from cluster_reconciler.decider.lives.pins import repinned
+from cluster_reconciler.messages import Room, ShapeError
+from cluster_reconciler.messages.money import Budget
+from tests.kits.decider.listed_services import HOUR, MINUTE, Workers, entry, workers
+from tests.kits.decider.lives_kit import job
+
+SPOT = entry("spot", 4, wait=5 * MINUTE)
+DEMAND = entry("demand", 4, wait=10 * MINUTE)
+SPOT_FOR_AN_HOUR = entry("spot", 4, wait=5 * MINUTE, stay=HOUR)
+
+
+def running(service, **keys):
+    world = Workers(service, **keys)
+    world.run_until(lambda: world.cluster.converged, HOUR)
+    return world
+
+
+def until_whole(world):
+    return world.run_until(lambda: world.cluster.converged, 2 * HOUR)
+
+
+# -- starts and losses ----------------------------------------------------------------------------
+
+
+def test_nodes_fill_the_entries_in_order_and_rent_only_after_each_wait():
+    world = Workers(workers(4, "lab", SPOT, DEMAND), lab=2, spot=1)
+
+    world.run(5 * MINUTE - 1)
+    assert (world.places, world.rentals) == ({"lab": 2}, 0)
+
+    until_whole(world)
+    assert world.places == {"lab": 2, "spot": 1, "demand": 1}
+
+
+def test_a_service_has_not_converged_while_a_node_waits_for_room():
+    world = Workers(workers(3, entry("lab", 2), SPOT))
+
+    world.run(MINUTE)
+
+    assert not world.cluster.converged
+    assert world.status("g-2").waits_for == "room on lab, or later on spot"
+    assert "if nodes still wait; a lower wait" in entry_text(world.entry_status("spot"))
+
+
+def test_a_service_after_a_job_starts_no_wait_before_that_has_succeeded():
+    first = replace(job("first"), provider="lab")
+    world = Workers(first, workers(2, "lab", SPOT, after=("first",)), lab=1)
+    world.run(HOUR)
+
+    world.end_command("first-0")
+    world.run(MINUTE)
+
+    assert (world.places, world.rentals) == ({"lab": 1}, 0)
+
+
+def test_a_lost_node_comes_back_on_the_first_entry_with_room():
+    world = running(workers(2, "lab", SPOT), lab=1)
+    world.at["lab"].slots = 2
+
+    world.vanish("spot")
+    until_whole(world)
+
+    assert world.places == {"lab": 2}
+
+
+def test_a_lost_node_does_not_wait_for_its_entry_again():
+    world = running(workers(2, "lab", SPOT), lab=1)
+
+    world.vanish("spot")
+
+    assert until_whole(world) < MINUTE
+    assert world.places == {"lab": 1, "spot": 1}
+
+
+def test_the_nodes_of_a_lost_lab_wait_once_for_the_cloud():
+    world = running(workers(4, "lab", SPOT), lab=4)
+    world.at["lab"].slots = 0
+
+    world.vanish("lab")
+
+    assert 5 * MINUTE <= until_whole(world) < 6 * MINUTE
+    assert world.places == {"spot": 4}
+
+
+def test_the_host_judges_nodes_on_every_entry():
+    world = Workers(workers(2, "lab", entry("spot", 2)), lab=1, membership="host")
+    world.run(MINUTE)
+    assert not world.ready
+    for name in "g-0", "g-1":
+        world.cluster.report_ready(name, world.node(name).attempt)
+    world.settle()
+    assert world.cluster.converged
+    [name] = world.on("spot")
+    old = world.node(name).attempt
+
+    world.at["lab"].slots = 2
+    world.cluster.report_lost(name, old, "it is silent")
+    world.run(MINUTE)
+
+    assert not world.cluster.report_ready(name, old)
+    assert world.cluster.report_ready(name, world.node(name).attempt)
+    world.settle()
+    assert world.places == {"lab": 2}
+
+
+# -- repairs --------------------------------------------------------------------------------------
+
+
+def test_false_losses_on_a_later_entry_take_only_the_repair_share_of_its_machines():
+    world = running(workers(4, "lab", SPOT, repair_share=0.25), lab=0, boot_s=5 * MINUTE)
+    before = world.live
+
+    for name in world.on("spot"):
+        world.lose(name)
+    world.run(4 * MINUTE)
+
+    assert len(before - world.live) == 1
+    until_whole(world)
+
+
+def test_repairs_that_find_no_room_make_way_for_one_that_has_some():
+    world = running(workers(3, "lab", entry("spot", 1)), lab=2)
+    world.at["lab"].slots = 0
+    world.vanish("lab")
+    world.run(10)
+
+    world.vanish("spot")
+    world.run(20 * MINUTE)
+
+    assert world.places == {"spot": 1}
+
+
+def test_a_repair_in_a_queue_keeps_its_turn_from_the_other_nodes_of_that_scheduler():
+    world = running(workers(2, entry("batch", 2), "lab"), batch=2, lab=0)
+    before = world.live
+    world.at["batch"].slots = 0
+
+    for name in world.on("batch"):
+        world.lose(name)
+    world.run(20 * MINUTE)
+
+    assert len(before - world.live) == 1
+
+
+def test_a_spent_budget_ends_lost_rentals_without_their_turn():
+    budget = Budget(total=2, margin=timedelta(minutes=1))
+    world = running(workers(3, "lab", entry("spot", 3)), lab=0, budget=budget)
+    world.run(37 * MINUTE)
+    world.at["lab"].slots = 3
+    world.at["lab"].endpoint_delay = timedelta(minutes=14)
+
+    for name in world.on("spot"):
+        world.lose(name)
+    world.run(10 * MINUTE)
+
+    assert world.at["spot"].per_hour == 0
+    assert world.cost <= 2
+
+
+# -- crashes and unusable machines ----------------------------------------------------------------
+
+
+@pytest.mark.parametrize("restart_on", ["same-machine", "new-machine"])
+def test_crashes_move_no_node_to_a_later_entry(restart_on):
+    world = running(workers(3, "lab", entry("spot", 3), restart_on=restart_on), lab=3)
+
+    for _ in range(4):
+        for name in world.on("lab"):
+            world.end_command(name, 1)
+        until_whole(world)
+
+    assert (world.places, world.rentals) == ({"lab": 3}, 0)
+    assert world.entry_status("lab").state == "open"
+
+
+def never_boots(world):
+    world.at["spot"].endpoint_delay = timedelta(days=9)
+
+
+def test_an_entry_with_unusable_machines_pauses_and_the_node_goes_on():
+    world = Workers(workers(1, entry("spot", 1), "lab"))
+    never_boots(world)
+
+    until_whole(world)
+
+    assert (world.places, world.rentals) == ({"lab": 1}, 3)
+    text = entry_text(world.entry_status("spot"))
+    assert "its machines were unusable, and it gets one more in" in text
+    assert "`hosts resume spot`" in text
+
+
+def test_the_only_entry_with_room_gets_one_unusable_rental_an_hour_until_one_works():
+    world = Workers(workers(2, "lab", entry("spot", 2)), lab=0)
+    never_boots(world)
+    world.run(HOUR)
+    before = world.rentals
+
+    world.run(3 * HOUR)
+    assert 2 <= world.rentals - before <= 3
+
+    world.at["spot"].endpoint_delay = timedelta(0)
+    until_whole(world)
+    assert world.places == {"spot": 2}
+    assert world.entry_status("spot").state == "at_limit"
+
+
+def test_an_entry_with_working_nodes_is_asked_again_after_its_pause():
+    world = running(workers(1, entry("spot", 2)))
+    never_boots(world)
+    world.change(workers(2, entry("spot", 2)))
+    world.run(HOUR)
+    assert world.rentals == 4
+
+    world.at["spot"].endpoint_delay = timedelta(0)
+
+    assert until_whole(world) > 30 * MINUTE
+
+
+def test_an_edit_of_the_entry_ends_its_pause():
+    world = Workers(workers(1, entry("spot", 1)))
+    never_boots(world)
+    world.run(HOUR)
+    world.at["spot"].endpoint_delay = timedelta(0)
+
+    world.change(workers(1, entry("spot", 1), command="repaired"))
+
+    assert until_whole(world) < 5 * MINUTE
+
+
+# -- stay -----------------------------------------------------------------------------------------
+
+
+def test_without_stay_nodes_keep_their_rentals():
+    world = running(workers(2, "lab", SPOT), lab=0)
+    world.at["lab"].slots = 2
+
+    world.run(48 * HOUR)
+
+    assert world.places == {"spot": 2}
+
+
+def test_after_their_stay_nodes_return_one_at_a_time():
+    world = running(workers(3, "lab", SPOT_FOR_AN_HOUR), lab=0)
+    world.at["lab"].slots = 3
+    world.at["lab"].endpoint_delay = timedelta(seconds=20)
+    world.run(HOUR - MINUTE)
+    assert world.places == {"spot": 3}
+    assert "may return to an earlier entry in 1m" in entry_text(world.entry_status("spot"))
+
+    assert world.fewest_ready(5 * MINUTE) == 2
+
+    assert (world.places, world.rentals) == ({"lab": 3}, 3)
+    assert sum("its stay on spot is over" in text for text in world.told("progress")) == 3
+
+
+def test_no_node_leaves_while_the_earlier_entries_are_seen_to_be_full():
+    world = running(workers(3, "lab", SPOT_FOR_AN_HOUR), lab=1)
+    before = world.live
+
+    world.run(HOUR + 5 * MINUTE)
+    assert world.live == before
+    assert "once that has room" in entry_text(world.entry_status("spot"))
+
+    world.at["lab"].slots = 2
+    world.run(MINUTE)
+    assert (world.places, world.rentals) == ({"lab": 2, "spot": 1}, 2)
+
+
+@pytest.mark.parametrize(
+    "earlier",
+    [
+        [entry("lab", 1)],
+        [entry("lab", 1), entry("demand", 1, wait=HOUR)],
+    ],
+)
+def test_no_node_leaves_for_an_entry_at_its_limit_or_with_a_longer_wait(earlier):
+    world = running(workers(2, *earlier, SPOT_FOR_AN_HOUR))
+    before = world.live
+
+    world.run(5 * HOUR)
+
+    assert world.live == before
+
+
+def test_a_vain_return_starts_the_clock_again():
+    world = running(workers(2, "lab", SPOT_FOR_AN_HOUR), lab=0)
+    world.at["lab"].room_for = lambda _identity, _spec: Room.UNKNOWN
+
+    world.run(3 * HOUR + 30 * MINUTE)
+
+    assert (world.places, world.rentals) == ({"spot": 2}, 2 + 3)
+
+
+def test_a_sold_out_entry_loses_only_one_node_to_a_later_one_in_each_stay():
+    world = running(workers(3, "lab", SPOT_FOR_AN_HOUR, DEMAND), lab=0)
+    world.at["lab"].room_for = lambda _identity, _spec: Room.UNKNOWN
+    world.at["spot"].slots = 0
+
+    world.run(2 * HOUR - MINUTE)
+
+    assert world.places == {"spot": 2, "demand": 1}
+
+
+def test_the_time_in_a_queue_is_no_part_of_a_stay():
+    world = Workers(workers(1, "lab", entry("batch", 1, stay=10 * MINUTE)), lab=0, batch=1)
+    world.at["batch"].queue_time = timedelta(minutes=20)
+    until_whole(world)
+
+    world.at["lab"].slots = 1
+    world.run(9 * MINUTE)
+
+    assert world.places == {"batch": 1}
+
+
+def test_crashes_on_the_same_machine_do_not_prolong_a_stay():
+    world = running(workers(1, "lab", SPOT_FOR_AN_HOUR), lab=0)
+    world.at["lab"].slots = 1
+    world.run(50 * MINUTE)
+
+    world.end_command("g-0", 1)
+    world.run(11 * MINUTE)
+
+    assert world.places == {"lab": 1}
+
+
+def test_no_node_returns_while_another_is_down():
+    world = running(workers(2, "lab", entry("spot", 2, stay=HOUR)), lab=0)
+    world.run(HOUR - MINUTE)
+    world.at["lab"].slots = 3
+    world.at["lab"].endpoint_delay = timedelta(minutes=10)
+
+    world.change(workers(3, "lab", entry("spot", 2, stay=HOUR)))
+
+    assert world.fewest_ready(9 * MINUTE) == 2
+
+
+def test_the_next_node_returns_only_after_min_healthy_time():
+    service = workers(2, "lab", SPOT_FOR_AN_HOUR)
+    world = running(replace(service, min_healthy_time=timedelta(minutes=10)), lab=0)
+    world.at["lab"].slots = 2
+
+    world.run(HOUR + 9 * MINUTE)
+    assert world.places == {"lab": 1, "spot": 1}
+
+    world.run(2 * MINUTE)
+    assert world.places == {"lab": 2}
+
+
+# -- edits and takeovers --------------------------------------------------------------------------
+
+
+def test_scaling_and_remove_nodes_leave_the_other_machines_alone():
+    world = running(workers(2, "lab", entry("spot", 4)), lab=2)
+    before = world.live
+
+    world.cluster.scale(g=4)
+    until_whole(world)
+    assert world.places == {"lab": 2, "spot": 2}
+
+    world.cluster.remove_nodes(world.on("spot")[0])
+    until_whole(world)
+    assert world.places == {"lab": 2, "spot": 1}
+    assert before < world.live
+
+
+@pytest.mark.parametrize("restart_on", ["same-machine", "new-machine"])
+def test_a_rolling_update_keeps_max_unavailable_across_entries(restart_on):
+    keys = {"max_unavailable": 1, "restart_on": restart_on}
+    world = running(workers(4, "lab", SPOT, **keys), lab=2, boot_s=20)
+    for provider in world.providers:
+        world.slow(provider.script.start(), 10, times=None)
+
+    world.change(workers(4, "lab", SPOT, command="new", **keys))
+
+    assert world.fewest_ready(4 * MINUTE) == 3
+    assert world.cluster.converged
+    assert world.places == {"lab": 2, "spot": 2}
+
+
+def test_the_nodes_of_a_removed_entry_are_replaced_in_turn_after_one_wait():
+    world = running(workers(4, "lab", SPOT, DEMAND, max_unavailable=1), lab=1)
+
+    world.change(workers(4, "lab", DEMAND, max_unavailable=1))
+
+    assert world.fewest_ready(12 * MINUTE) == 3
+    assert world.places == {"lab": 1, "demand": 3}
+
+
+def test_nodes_beyond_a_lowered_parallel_leave_at_once():
+    world = running(workers(3, "lab", SPOT, max_unavailable=1), lab=0)
+
+    world.change(workers(3, "lab", entry("spot", 1), max_unavailable=1))
+
+    assert world.at["spot"].world.size == 1
+    assert sum("its parallel = 1" in text for text in world.told("progress")) == 2
+
+
+def test_another_order_of_the_entries_replaces_no_node():
+    world = running(workers(2, "lab", entry("spot", 2)), lab=1)
+    before = world.live
+
+    world.change(workers(2, entry("spot", 2), "lab"))
+    world.run(HOUR)
+
+    assert world.live == before
+
+
+def test_a_first_list_replaces_the_nodes_in_turn_and_they_do_not_wait_for_their_provider():
+    world = running(replace(group("g", 3), provider="spot", max_unavailable=1), lab=1, boot_s=20)
+    before = world.live
+
+    world.change(workers(3, "lab", SPOT, max_unavailable=1))
+
+    assert world.fewest_ready(4 * MINUTE) == 2
+    assert world.places == {"lab": 1, "spot": 2}
+    assert before.isdisjoint(world.live)
+
+
+@pytest.mark.parametrize(
+    ("entries", "is_refused"),
+    [(["lab", entry("spot", 2)], False), (["lab", entry("spot", 1)], True), (["lab"], True)],
+)
+def test_no_restart_refuses_an_edit_of_the_list_that_displaces_a_node(entries, is_refused):
+    world = running(workers(3, "lab", SPOT), lab=1)
+    edit = world.cluster.state.nodes, world.wanted, expand_shape(shape(workers(3, *entries)))
+
+    if is_refused:
+        with pytest.raises(ShapeError, match="the service g would have to restart"):
+            repinned(*edit, pins_begun=True)
+    else:
+        assert not repinned(*edit, pins_begun=True).shape.pinned
+
+
+@pytest.mark.parametrize("has_file", [True, False])
+def test_a_takeover_keeps_the_machines_on_all_entries(has_file):
+    world = running(workers(3, "lab", SPOT, DEMAND), lab=1, spot=1)
+    before = world.live
+
+    world.take_over(30, has_file=has_file)
+    world.run(MINUTE)
+
+    assert world.cluster.converged
+    assert world.live == before
+
+
+def test_a_takeover_keeps_the_clock_of_a_stay():
+    world = running(workers(1, "lab", SPOT_FOR_AN_HOUR), lab=0)
+    world.at["lab"].slots = 1
+    world.run(50 * MINUTE)
+
+    world.take_over(30)
+    world.run(11 * MINUTE)
+
+    assert world.places == {"lab": 1}
+
+
+# -- money ----------------------------------------------------------------------------------------
+
+
+def test_per_hour_limits_the_rentals_of_all_entries_together():
+    world = Workers(workers(4, entry("spot", 2), entry("demand", 2)), budget=Budget(per_hour=3))
+
+    world.run(10 * MINUTE)
+
+    assert (len(world.ready), world.rentals) == (3, 3)
+    assert not world.cluster.converged
+
+
+def test_a_spent_total_ends_the_rentals_and_the_free_nodes_go_on():
+    world = running(workers(3, "lab", entry("spot", 2)), lab=1, budget=Budget(total=2))
+
+    world.run(2 * HOUR)
+
+    assert world.places == {"lab": 1}
+    assert world.cost <= 2
+    assert world.entry_status("spot").state == "budget_spent"
