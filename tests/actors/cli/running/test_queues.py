@@ -132,3 +132,10 @@ def test_the_printed_run_summary_lists_queued_nodes_with_the_schedulers_reason_f
     said = capsys.readouterr().err.splitlines()
     assert (code, said[:2]) == (0, ["1 node is queued:", "  a-0: job 7 is queued (Priority)"])
     assert "`status" in said[2] and "`wait" in said[2]
+
+
+def test_a_start_waits_for_a_service_that_waits_for_room_in_its_list_but_not_for_such_a_task():
+    worker = NodeView("w-0", "w", "", "queued", wait_kind=WaitKind.PROVIDER)
+    task = NodeView("t-0", "t", "", "queued", is_job=True, wait_kind=WaitKind.PROVIDER)
+
+    assert awaited_at_start([worker, task]) == [worker]

@@ -312,3 +312,26 @@ def test_adding_failover_needs_consent_and_counts_the_failed_tasks():
     assert "only if finished" not in str(quote.lines)
     assert change(old, new).machines == 2
     assert change(new, old) is None
+
+
+def test_the_quote_of_a_service_has_each_paid_entry_within_per_hour():
+    quote = start(sweep(FREE, CHEAP, DEAR, budget="per_hour = 3", restart="always"))
+
+    assert (quote.machines, quote.per_hour) == (4, 3)
+    assert sum("for at most $3.00 per hour" in line for line in quote.lines) == 2
+
+
+def test_a_larger_count_of_a_service_is_quoted_if_it_may_rent_more():
+    keys = {"budget": "per_hour = 6", "restart": "always"}
+    old = sweep(FREE, DEAR, group="count = 1", **keys)
+
+    quote = change(old, sweep(FREE, DEAR, group="count = 3", **keys), task(old, 0, "process"))
+
+    assert quote.machines == 2
+
+
+def test_a_job_is_not_refused_for_the_rentals_that_a_listed_service_may_never_need():
+    job = '[groups.j]\nprovider = "cheap"\ncommand = "true"\nrestart = "never"'
+    loaded = sweep(FREE, DEAR, group=f"count = 2\n{job}", budget="per_hour = 3", restart="always")
+
+    assert start(loaded).per_hour == 3
