@@ -210,6 +210,8 @@ class ProviderSetAside(Struct, frozen=True, gc=False, tag=True):
     tasks: frozenset[LogicalNodeId]
     """The tasks whose failures are the reason, or none if its machines were unusable."""
     is_pause: bool = False
+    is_setup: bool = False
+    """Whether the reason is that the machines of its pool could not be set up."""
 
 
 @final

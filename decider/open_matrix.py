@@ -26,7 +26,7 @@ def with_tasks(desired: ExpandedShape, name: NodeGroupId, rows: Mapping[int, Row
         closed=tuple(other for other in shape.closed if other != name),
     )
     ids = tuple(node_name(name, number) for number in rows)
-    affects_others = name in desired.shape.closed or group.pool != was.pool
+    affects_others = name in desired.shape.closed or group.pools != was.pools
     if affects_others or not {*ids}.isdisjoint(shape.cancelled):
         return expand_shape(shape, desired)
     specs = {n: node_of(group, n, row) for n, row in zip(ids, rows.values(), strict=True)}

@@ -69,10 +69,17 @@ POOL = ".pool"
 """The suffix that is added to a group's name to name its pool of reusable machines.  The name of a
 group with `reuse` must not end with it.
 """
+ENTRY_POOL = f"{POOL}@"
+"""What joins the names of a job and of a listed provider, to name the job's pool there."""
 
 
-def pool_of(group: str) -> NodeGroupId:
+def pool_of(group: str, entry: str = "") -> NodeGroupId:
     """Return the name of the internal group that owns the machines on which the tasks of `group`
-    run one after another.
+    run one after another.  A job that lists providers has one for each `entry`.
     """
-    return NodeGroupId(group + POOL)
+    return NodeGroupId(group + ENTRY_POOL + entry if entry else group + POOL)
+
+
+def is_pool_name(group: str) -> bool:
+    """Return whether the name has the form that `pool_of` gives."""
+    return group.endswith(POOL) or ENTRY_POOL in group

@@ -2,7 +2,7 @@
 
 A group with `reuse` has an implicit second group, its pool.  A pool's node owns a machine, with its
 tags, bill and timer, and runs only the `setup`.  A task's lease is its assignment to such a
-machine.  See "Pools" in docs/design.md.
+machine.  A job that lists providers has a pool at each.  See "Pools" in docs/design.md.
 """
 
 from datetime import timedelta
@@ -11,12 +11,14 @@ from msgspec import Struct
 
 from cluster_reconciler.messages.facts import LeaseFacts
 from cluster_reconciler.messages.ids import (
+    ENTRY_POOL,
     POOL,
     AttemptIdentity,
     LogicalNodeId,
     NodeAttemptId,
     NodeGroupId,
     ProviderKind,
+    is_pool_name,
 )
 from cluster_reconciler.messages.shape import LogicalNodeSpec
 
@@ -73,7 +75,8 @@ def served_by(group: str) -> NodeGroupId:
 
     This is the inverse of `pool_of`.  Any other name is returned unchanged.
     """
-    return NodeGroupId(group.removesuffix(POOL))
+    job, is_of_entry, _ = group.partition(ENTRY_POOL)
+    return NodeGroupId(job if is_of_entry else group.removesuffix(POOL))
 
 
 def is_pool(spec: LogicalNodeSpec) -> bool:
@@ -81,7 +84,7 @@ def is_pool(spec: LogicalNodeSpec) -> bool:
     group's tasks run one after another.
     """
     lifecycle = spec.boot.lifecycle
-    return lifecycle is not None and lifecycle.reuse and spec.group_id.endswith(POOL)
+    return lifecycle is not None and lifecycle.reuse and is_pool_name(spec.group_id)
 
 
 def is_job(spec: LogicalNodeSpec) -> bool:

@@ -16,7 +16,7 @@ from cluster_reconciler.messages.money import Budget
 LISTED_MAX = 32
 """The most providers in one list.  A shape file is checked once for each."""
 
-_MAY_DIFFER = ("setup", "setup_time", "requirements", "requirements_digest", "install")
+_MAY_DIFFER = ("setup", "setup_time", "requirements", "requirements_digest", "install", "reuse")
 """The fields of a `Lifecycle` that prepare a machine.  The others are read for the whole job."""
 
 
@@ -123,12 +123,9 @@ def _unsupported(group: RunNodeGroupSpec, entry: ListedProvider) -> Iterator[tup
     if lifecycle.together:
         cause = "a gang cannot list providers, since its members must reach each other"
         yield "together", cause, "name one provider, or remove together"
-    if lifecycle.reuse:
-        cause = "the tasks of a job that lists providers cannot take turns on a machine"
-        yield "reuse", cause, "remove reuse, or name one provider"
-    elif group.idle_timeout and not group.open_matrix:
-        cause = "a job that lists providers keeps no idle machines"
-        yield "idle_timeout", cause, "remove idle_timeout"
+    if group.idle_timeout and not (group.open_matrix or group.pools):
+        cause = "without reuse, a job keeps no idle machines"
+        yield "idle_timeout", cause, "add reuse = true, or remove idle_timeout"
     if entry.shape.options.get("workdir"):
         cause = "a group that lists providers cannot have a workdir, which only one of them may see"
         remedy = (
@@ -216,6 +213,9 @@ def _why_needs_parallel(
         return "is a scheduler, whose queue takes any number of tasks"
     if facts.may_rent:
         return "could rent a machine for every task"
+    ignores_reuse = facts.supply is Supply.GPUS
+    if group.on(entry.provider).pool and not (group.parallel or ignores_reuse):
+        return "needs a limit on the machines that it reuses"
     is_never_full = facts.supply is Supply.GPUS and not entry.shape.options.get("gpu")
     is_last = entry.provider == group.providers[-1].provider
     if is_never_full and not is_last:

@@ -71,8 +71,9 @@ class Moment(Struct, frozen=True, dict=True):
     def unlisted(self, examples: int) -> Unlisted:
         """Return the tasks that a short status only counts, if it lists this many of each kind."""
         unlisted = {}
+        pools = {pool for own in self.desired.pools.values() for pool in own}
         for name, group in self.desired.lives.items():
-            is_sweep = group.boot.is_job and name not in self.desired.pools.values()
+            is_sweep = group.boot.is_job and name not in pools
             if not is_sweep or group.count <= examples:
                 continue
             if group.boot.lifecycle and group.boot.lifecycle.together:
@@ -144,8 +145,8 @@ def task_statuses(
     state = situation.state
     desired = situation.desired
     now = situation.now
-    pools = {desired.pools.get(task_called(name, desired).group_id) for name in names}
-    machines = (name for pool in pools if pool for name in desired.members[pool])
+    jobs = {task_called(name, desired).group_id for name in names}
+    machines = (name for job in jobs for name in desired.machines_of(job))
     lives = LifeStatuses(
         state, desired, now, history.costs, situation.groups(), (*names, *machines)
     )

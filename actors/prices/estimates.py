@@ -116,7 +116,8 @@ def highest_per_hour(shape: ClusterShape, offers: Offers) -> float | None:
         prices = prices_of(wanted, offers)
         if prices is None:
             return None
-        highest = max(highest, highest_sum(prices, {g.group_id: g.at_once for g in groups}))
+        at_once: dict[str, int] = {group.group_id: group.machines_at_once for group in groups}
+        highest = max(highest, highest_sum(prices, at_once))
     return highest
 
 

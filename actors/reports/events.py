@@ -71,6 +71,7 @@ from cluster_reconciler.messages import (
     WaitKind,
 )
 from cluster_reconciler.messages.observations import shell_code
+from cluster_reconciler.messages.pools import is_pool, served_by
 from cluster_reconciler.messages.uncoded import (
     is_end_after_success,
     without_operation,
@@ -328,7 +329,7 @@ class NodeHistory:
         if old is None or new is None:
             return node_events(node_id, old, new, at)
         if self.provider_errors and _is_sound_answer(old, new, cause):
-            self.provider_errors.pop((new.record.group_id, new.record.desired.provider), None)
+            self.provider_errors.pop(_entry_of(new), None)
         # Most changes only take a node one step further, which leaves nothing to record.
         is_plain_step = (
             new.life is old.life
@@ -386,7 +387,7 @@ class NodeHistory:
         provider = record.desired.provider
         reason = new.retry.last_error or event.text
         needs_user = type(cause) is OperationFailed and cause.error.needs_user
-        self.provider_errors[record.group_id, provider] = EntryError(
+        self.provider_errors[_entry_of(new)] = EntryError(
             cause_of(reason),
             had_machine=new.life is None or not lacks_machine(new),
             needs_user=needs_user and record.connection is None,
@@ -409,6 +410,12 @@ class NodeHistory:
         failure, life = self.failures.get(old.record.logical_node_id), old.life
         has_failed = failure is not None and failure.attempt == old.attempt
         return has_failed or life is None or life.has_run or life.end is not None
+
+
+def _entry_of(node: ManagedNode) -> tuple[NodeGroupId, str]:
+    """Return the node's group and provider.  A pool's node asks the provider for its job."""
+    spec = node.record.desired
+    return served_by(spec.group_id) if is_pool(spec) else spec.group_id, spec.provider
 
 
 def _is_sound_answer(old: ManagedNode, new: ManagedNode, cause: NodeObservation | None) -> bool:

@@ -40,7 +40,9 @@ def why_called_back(notice: CalledBack) -> str:
 
 def why_set_aside(notice: ProviderSetAside) -> str:
     """Return why a provider gets no more tasks of a job, and how to undo that."""
-    if notice.tasks:
+    if notice.is_setup:
+        why = "its machines could not be set up"
+    elif notice.tasks:
         why = f"{listed(sorted(notice.tasks))} failed there"
     else:
         why = f"{RENTALS_MAX} machines in a row were unusable"

@@ -20,8 +20,10 @@ from cluster_reconciler.decider.state import (
     Availability,
     Backlog,
     EntryState,
+    ManagedNode,
     NoMove,
     TrackRecord,
+    assignment_of,
     has_slot,
     life_of,
 )
@@ -69,13 +71,15 @@ class EntryStatus(Struct, frozen=True, gc=False):
     needs_user: bool = False
     """Whether the provider gives no machine until the user acts."""
     billing: tuple[LogicalNodeId, ...] = ()
-    """The tasks whose rented machines cost money here, although no command runs on them."""
+    """The tasks and pool nodes whose machines cost money here, although they run no command."""
     is_pausing: bool = False
     """Whether a failing entry still gets a single task after each pause."""
     no_move: NoMove | None = None
     is_service: bool = False
     stay_left: timedelta | None = None
     """The time until a node may leave for an earlier entry.  It is zero once the `stay` is over."""
+    requests: tuple[LogicalNodeId, ...] = ()
+    """The nodes of the entry's pool that have no task and are not ready, the neediest first."""
 
 
 def entry_statuses(
@@ -97,6 +101,9 @@ def entry_statuses(
             error = errors.get((name, entry.provider))
             is_full = decided.availability in {Availability.FULL, Availability.RESTING}
             waiting = tuple(task.logical_node_id for task in here if not task.ready)
+            pool = _unused_nodes(desired.pool_at(name, entry.provider), held, state, desired)
+            billing = billed.intersection(waiting)
+            billing.update(node.record.logical_node_id for node in pool if node.bill)
             until = backlog.records.get(entry.provider, TrackRecord()).set_aside_until
             yield EntryStatus(
                 group=name,
@@ -110,12 +117,23 @@ def entry_statuses(
                 last_error=error.cause if error and not (is_full and error.had_machine) else None,
                 needs_user=error is not None and error.needs_user,
                 job_limit=limit if limit and len(held) >= limit else None,
-                billing=tuple(sorted(billed.intersection(waiting), key=natural_order)),
+                billing=tuple(sorted(billing, key=natural_order)),
                 is_pausing=until is not None and until < END_OF_TIME,
                 no_move=backlog.no_moves.get(entry.provider),
                 is_service=not entry.boot.is_job,
                 stay_left=_stay_left(entry, backlog, now),
+                requests=tuple(n.record.logical_node_id for n in pool if not life_of(n).set_up),
             )
+
+
+def _unused_nodes(
+    pool: NodeGroupId, tasks: Sequence[ManagedNode], state: ClusterState, desired: ExpandedShape
+) -> list[ManagedNode]:
+    """Return the pool's nodes that have an attempt but no task, first those without a machine."""
+    taken = {place.node for place in map(assignment_of, tasks) if place}
+    names = (name for name in desired.members.get(pool, ()) if name not in taken)
+    nodes = filter(has_slot, filter(None, map(state.nodes.get, names)))
+    return sorted(nodes, key=lambda node: (not lacks_machine(node), node.attempt))
 
 
 def failure_warnings(
@@ -210,9 +228,10 @@ def _any_of(names: Sequence[str]) -> str:
 def entry_text(entry: EntryStatus) -> str:
     """Say what the entry does, and if it takes no task, why not and what would change that."""
     text = _state_text(entry) + _stay_text(entry)
-    if entry.state in {Availability.OPEN, Availability.AT_LIMIT, Availability.FULL}:
+    is_asked = entry.state in {Availability.OPEN, Availability.AT_LIMIT, Availability.FULL}
+    if is_asked and (entry.waiting or not entry.billing):
         return text
-    # An entry that takes no task may still have some.
+    # An entry that takes no task may still have some, and any entry may have idle machines.
     if entry.billing:
         return f"still pays for the machines of {listed(entry.billing)}; {text}"
     if entry.waiting and entry.state is not Availability.RESTING:

@@ -451,7 +451,7 @@ def _shown(
         if state.nodes[n].record.stage is NodeStage.DESTROYED
     }
     shown = (state.nodes.keys() - gone).union(wanted, desired.stopped)
-    pools = (name for pool in desired.pools.values() for name in desired.members[pool])
+    pools = (name for job in desired.pools for name in desired.machines_of(job))
     spare = {
         name for name in pools if name in desired.nodes and _is_spare(state.nodes.get(name), now)
     }

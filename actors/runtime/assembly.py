@@ -260,7 +260,7 @@ class Assembly:
     def _awaits_contact(self, provisioner: Provisioner, create: CreateLease) -> bool:
         """Return whether a new order must wait for its provider's answer.  Raises CallFailed."""
         provider = create.spec.provider
-        has_list = create.spec.group_id in self.view.desired.provider_lists
+        has_list = self.view.desired.has_list(create.spec.group_id)
         is_newly_listed = has_list and provider not in self._first_providers
         only_looks = create.adopt_only or provisioner.lease.unresolved or provisioner.lease.known
         if only_looks or not (self._takeover.contact or is_newly_listed):

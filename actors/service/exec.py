@@ -131,7 +131,7 @@ class ExecRouter:
         hold = f"; {HOLD}" if node.exit_code and word in {"failed", "restarting"} else ""
         if node.result:
             outputs = f", and its outputs are in {node.outputs}" if node.outputs else ""
-            has_pool = any(g.pool for g in self._cluster.shape.groups if g.group_id == node.group)
+            has_pool = any(g.pools for g in self._cluster.shape.groups if g.group_id == node.group)
             return (
                 f"{name} has {word}, and its {'turn is over' if has_pool else 'machine is gone'}; "
                 f"{self._hint('logs', name)} shows what it printed{outputs}{hold}"

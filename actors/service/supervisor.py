@@ -54,7 +54,7 @@ from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
 from cluster_reconciler.messages import ClusterShape, WaitKind
 from cluster_reconciler.messages.addresses import group_of
-from cluster_reconciler.messages.ids import POOL
+from cluster_reconciler.messages.ids import is_pool_name
 
 if TYPE_CHECKING:
     from cluster_reconciler.actors.service.passes import Passes
@@ -478,7 +478,7 @@ class Supervisor:
                 self._tasks.put(partial(self._end_if_finished, is_news=True))
             case EventKind.DROPPED if not is_about_output(event):
                 self._tasks.put(partial(self._end_if_finished, is_news=False))
-            case EventKind.DESTROYED if str(event.node).rpartition("-")[0].endswith(POOL):
+            case EventKind.DESTROYED if is_pool_name(group_of(str(event.node))):
                 self._tasks.put(partial(self._end_if_finished, is_news=False))
             case EventKind.GENERATION if has_nothing_to_run(cluster.internals.shape):
                 self._tasks.put(self._await_convergence)

@@ -1,7 +1,7 @@
 """Checks for groups with `reuse`.
 
 - A machine has at most one task, and a task rents none.
-- A task is assigned only to a machine that is set up for it, and on which nothing runs.
+- A task is assigned only to a machine at its provider that is set up for it, and runs nothing.
 - While a task is assigned to a machine, nothing is done to that machine, unless it is spoiled.
 - A pool's node runs only its setup.
 """
@@ -40,6 +40,7 @@ def check_assignments(observed: ClusterState, plan: ReconcilePlan) -> None:
             assert is_pooled(spec) == bool(assignment), f"{name}: asks for the place {assignment}"
             if assignment is not None and name not in assignments:
                 assignments[name], machine = assignment, nodes[assignment.node]
+                assert machine.record.desired.provider == spec.provider, f"{name}: is elsewhere"
                 life = machine.life
                 is_fit = life and not life.may_run and is_live(machine) and not machine.pending
                 is_set_up = life and life.set_up == (lifecycle_of(node).setup_key or "true")

@@ -3,6 +3,7 @@
 from collections import Counter
 from datetime import datetime
 
+from cluster_reconciler.decider.lives.entries import lacks_machine
 from cluster_reconciler.decider.plan import ExpandedShape, Insert, ReconcilePlan, Restart
 from cluster_reconciler.decider.retry import later
 from cluster_reconciler.decider.state import (
@@ -12,11 +13,12 @@ from cluster_reconciler.decider.state import (
     ClusterState,
     ManagedNode,
     TrackRecord,
+    assignment_of,
     has_slot,
     is_live,
     life_of,
 )
-from cluster_reconciler.messages import LogicalNodeId, ProviderKind
+from cluster_reconciler.messages import LogicalNodeId, NodeGroupId, ProviderKind
 from cluster_reconciler.messages.group import ListedProvider
 
 
@@ -25,6 +27,9 @@ def check_placements(
 ) -> None:
     """Check that each new attempt of a job that lists providers goes to one that may get it."""
     starts = [action for action in plan.actions if isinstance(action, Insert | Restart)]
+    for pool, count in Counter(action.desired.group_id for action in starts).items():
+        if pool in desired.listed_pools:
+            _check_new_machines(pool, count, observed, desired)
     for name in observed.backlogs.keys() & {action.desired.group_id for action in starts}:
         own = [action for action in starts if action.desired.group_id == name]
         for action in own:
@@ -39,12 +44,33 @@ def check_placements(
             held = [task for task in tasks if task.record.desired.provider == provider]
             if provider in fresh:
                 assert not passed_over, f"{name}: asks {provider} before {passed_over}"
-            if new[provider]:
+            if new[provider] > _count_free(desired.pool_at(name, provider), observed):
                 _check_is_open(entry, backlog, now, is_fresh=provider in fresh)
+            if new[provider]:
                 _check_limit(entry, held, new[provider])
             has_room = entry.parallel is None or len(held) + new[provider] < entry.parallel
             if has_room and backlog.entries[provider].availability is Availability.OPEN:
                 passed_over.append(provider)
+
+
+def _count_free(pool: NodeGroupId, observed: ClusterState) -> int:
+    """Count the pool's machines that have no task.  Using them asks the provider for nothing."""
+    taken = {place.node for node in observed.nodes.values() if (place := assignment_of(node))}
+    nodes = (node for name, node in observed.nodes.items() if name not in taken)
+    own = (node for node in nodes if node.record.group_id == pool and is_live(node))
+    return sum(not lacks_machine(node) for node in own)
+
+
+def _check_new_machines(
+    pool: NodeGroupId, new: int, observed: ClusterState, desired: ExpandedShape
+) -> None:
+    """Check that each new machine of a list's pool is for a task that was sent to its entry."""
+    job = desired.listed_pools[pool]
+    provider = desired.lives[pool].provider
+    tasks = (node for node in observed.nodes.values() if node.record.group_id == job)
+    here = (task for task in tasks if task.record.desired.provider == provider and is_live(task))
+    waiting = sum(assignment_of(task) is None for task in here)
+    assert new <= waiting, f"{pool}: asks for {new} machines, and {waiting} tasks wait there"
 
 
 def _check_start(action: Insert | Restart, observed: ClusterState, desired: ExpandedShape) -> None:

@@ -10,6 +10,7 @@ is asked for one at a time, and later entries wait for its answer.  The task tha
 there and keeps asking, until the rules of `moves.py` take it away.
 
 A service's nodes queue like tasks.  `policies/services.py` has what they need besides.
+With `reuse`, a free machine takes a task even if its entry is closed or rests.
 
 The work grows with the tasks that have an attempt or get one, so a long queue costs nothing.
 """
@@ -28,6 +29,7 @@ from cluster_reconciler.decider.lives.entries import (
     served_wait,
 )
 from cluster_reconciler.decider.lives.groups import Condition, Groups
+from cluster_reconciler.decider.lives.pools import use_of_pools
 from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.retry import END_OF_TIME, later
 from cluster_reconciler.decider.state import (
@@ -57,6 +59,7 @@ QueuedFailovers = Mapping[Targets, Collection[LogicalNodeId]]
 _NO_FAILOVERS: QueuedFailovers = {}
 _LONG_AGO = datetime(2000, 1, 1, tzinfo=UTC)
 _NO_RECORD = TrackRecord()
+_NOT_ASKED = Availability.CLOSED, Availability.RESTING
 
 
 def with_room(
@@ -118,7 +121,8 @@ class Survey:
     ) -> None:
         self.old = old
         self.now = now
-        self.entries = entries_now(old.rests, name, groups, observed, desired, now)
+        pools = use_of_pools(name, groups, observed, desired)
+        self.entries = entries_now(old.rests, name, groups, observed, desired, now, pools=pools)
         self._name = name
         self._groups = groups
         self._nodes = observed.nodes
@@ -175,6 +179,9 @@ class Survey:
     def _find_usable(self) -> set[ProviderKind]:
         """Return the providers that may be asked.  Unusable machines never rule out all of them."""
         funded = {entry.provider for entry in self.entries} - self._desired.out_of_budget
+        for pool in self._desired.pools.get(self._name, ()):
+            if self._groups.has_only_failed(pool, self._desired):  # It has no node left to ask.
+                funded.discard(self._desired.lives[pool].provider)
         unusable = {name for name, record in self.old.records.items() if record.is_unusable}
         return funded - unusable or funded
 
@@ -241,6 +248,25 @@ class Survey:
         """Return the entries in this state, whether or not they are set aside."""
         return [e for e in self.entries if self._states[e.provider].availability is availability]
 
+    def with_places(self) -> list[Entry]:
+        """Return the open entries, and those that are not asked now but have a free machine."""
+        return [
+            entry
+            for entry in self.entries
+            if self.availability(entry) is Availability.OPEN or self._spare_places(entry) > 0
+        ]
+
+    def places(self, entry: Entry) -> int:
+        """Return how many more tasks the entry gets now."""
+        if self.availability(entry) in _NOT_ASKED:
+            return self._spare_places(entry)
+        return entry.places()
+
+    def _spare_places(self, entry: Entry) -> int:
+        if entry.spares and self.availability(entry) in _NOT_ASKED:
+            return min(len(entry.spares), entry.places())
+        return 0
+
     def is_set_aside(self, entry: Entry) -> bool:
         """Return whether failures keep every fresh task from the entry now."""
         return self._set_aside.get(entry.provider, self.now) > self.now
@@ -269,6 +295,15 @@ class Survey:
             return True
         return any(entry.provider in targets for targets in self._failovers)
 
+    def count_takers(self, entry: Entry) -> int:
+        """Count the queued tasks that may begin now, and could do so at the entry."""
+        count = self._fresh if self.takes(entry, ()) else 0
+        for targets, names in self._failovers.items():
+            if entry.provider in targets:
+                count += len(names)
+        count = min(count, self._queued)
+        return count if self._free_slots is None else min(count, self._free_slots)
+
     # -- the next attempts ------------------------------------------------------------------------
 
     def backlog(self) -> Backlog:
@@ -296,7 +331,7 @@ class Survey:
         # A busy scheduler serves only those who queue, so it gets the tasks that nobody else takes.
         full = self.that_are(Availability.FULL)
         queues = [entry for entry in full if all(map(is_in_scheduler_queue, entry.asking))]
-        opened = self.that_are(Availability.OPEN)
+        opened = self.with_places()
         if not (opened or queues):
             return {}, ()
         places = _Places(self, opened, queues)
@@ -367,9 +402,9 @@ class _Places:
             given = self._given.get(entry.provider, 0)
             if not self._survey.takes(entry, targets, given):
                 continue
-            if given < entry.places():
+            if given < self._survey.places(entry):
                 self._given[entry.provider] = given + 1
                 return entry.provider
-            if entry.parallel is None and entry in self._opened:
+            if entry.parallel is None and self._survey.availability(entry) is Availability.OPEN:
                 break  # It may have more machines, so the later entries wait for its answer.
         return None

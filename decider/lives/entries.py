@@ -1,9 +1,10 @@
 """Finds what a job holds at each entry of its list of providers: machines, and tasks that wait."""
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
 from operator import attrgetter
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -29,6 +30,7 @@ from cluster_reconciler.messages import (
     CreateDeferred,
     EndpointLookup,
     LeaseCreated,
+    LogicalNodeId,
     NodeGroupId,
     NodeObservation,
     OperationSucceeded,
@@ -72,7 +74,7 @@ def lacks_machine(task: ManagedNode) -> bool:
     life = life_of(task)
     if life.has_run and life.end is None:  # Each cycle asks this of every running task.
         return False
-    has_begun = life.has_run or life.began_at is not None
+    has_begun = life.has_run or life.began_at is not None or life.place is not None
     if (has_begun or task.record.connection) and not life.is_misplaced:
         return False
     is_ordered = is_rental(task) or (task.bill is not None and task.bill.is_certain)
@@ -132,6 +134,10 @@ class Entry:
         self.refusals = [*map(refused_at, self.asking)]
         """The time from which each task in `asking` shows that the provider is full."""
         self.machines = len(self.attempts) - len(self.waiting)
+        self.spares: list[ManagedNode] = []
+        """The machines of the entry's pool that no task has or awaits.  They may still boot."""
+        self.unclaimed_requests: list[ManagedNode] = []
+        """The nodes of that pool that ask for a machine, although their task has gone."""
         self.rest = rest if rest is not None and rest.machines == self.machines else None
         # An attempt that ends without a machine cannot stay to show that the provider is full.
         for task in self.waiting:
@@ -161,6 +167,18 @@ class Entry:
 # -- one job --------------------------------------------------------------------------------------
 
 
+class PoolUse(NamedTuple):
+    """Says how the tasks of a job with `reuse` use the pools at its entries."""
+
+    stand_ins: Mapping[LogicalNodeId, ManagedNode]
+    """Each task that awaits a node of a pool, as if it had made that node's request itself."""
+    unclaimed: Sequence[ManagedNode]
+    """The pools' nodes that have an attempt, and that no task has or awaits."""
+
+
+NO_POOLS = PoolUse({}, ())
+
+
 def entries_now(
     rests: Mapping[ProviderKind, Rest],
     name: NodeGroupId,
@@ -168,16 +186,25 @@ def entries_now(
     observed: ClusterState,
     desired: ExpandedShape,
     now: datetime,
+    *,
+    pools: PoolUse = NO_POOLS,
 ) -> list[Entry]:
     """Return the job's entries in order.  Only tasks that have an attempt are examined."""
     attempts: defaultdict[ProviderKind, list[ManagedNode]] = defaultdict(list)
     for node_id in groups.slotted[name]:
-        attempt = observed.nodes[node_id]
+        attempt = pools.stand_ins.get(node_id) or observed.nodes[node_id]
         attempts[attempt.record.desired.provider].append(attempt)
-    return [
-        Entry(listed, attempts[listed.provider], rests.get(listed.provider), now)
+    entries = {
+        listed.provider: Entry(listed, attempts[listed.provider], rests.get(listed.provider), now)
         for listed in desired.lives[name].providers
-    ]
+    }
+    for node in pools.unclaimed:
+        entry = entries[desired.lives[node.record.group_id].provider]
+        if lacks_machine(node):
+            entry.unclaimed_requests.append(node)
+        else:
+            entry.spares.append(node)
+    return [*entries.values()]
 
 
 def count_queued(
@@ -187,6 +214,8 @@ def count_queued(
     for _, service in desired.references.get(name, ()):
         if group_of(service) != name and address_of(service, observed, desired) is None:
             return 0
+    if name in desired.pools and groups.has_unknown_task(name, desired):
+        return 0
     return groups.machines_needed(name, desired)
 
 

@@ -132,6 +132,8 @@ class ProviderHistory:
     def __init__(self) -> None:
         self.unusable: set[ProviderKind] = set()
         """The providers that have given a task too many unusable machines."""
+        self.failed_setups: set[ProviderKind] = set()
+        """The providers whose pools get no machine set up.  See `spares.py`."""
         self._evidence: defaultdict[str, _Evidence] = defaultdict(_Evidence)
         self._setbacks: dict[LogicalNodeId, tuple[Setback, ...]] = {}
         self._succeeded: set[LogicalNodeId] = set()
@@ -174,6 +176,10 @@ class ProviderHistory:
         insort(self._successes, at)
         self.unusable.discard(provider)
 
+    def is_unusable(self, provider: ProviderKind) -> bool:
+        """Return whether the provider's machines do not get as far as a task's command."""
+        return provider in self.unusable or provider in self.failed_setups
+
     def knows_success_of(self, task: LogicalNodeId) -> bool:
         """Return whether the task's success has been counted."""
         return task in self._succeeded
@@ -188,7 +194,7 @@ class ProviderHistory:
 
     def witnesses(self, provider: ProviderKind) -> frozenset[LogicalNodeId]:
         """Return the tasks whose failures set the provider aside, or none if it is unusable."""
-        if provider in self.unusable:
+        if self.is_unusable(provider):
             return frozenset()
         return frozenset(name for _, name in self._evidence[provider].strikes)
 
@@ -200,14 +206,14 @@ class ProviderHistory:
         return TrackRecord(
             has_success=evidence.succeeded_at is not None,
             has_failure=evidence.failed_tasks > 0,
-            is_unusable=provider in self.unusable,
+            is_unusable=self.is_unusable(provider),
             is_paid=is_paid,
             set_aside_until=self._end_of_pause(provider, is_costly=is_paid or has_one_try),
         )
 
     def _end_of_pause(self, provider: ProviderKind, *, is_costly: bool) -> datetime | None:
         evidence = self._evidence[provider]
-        if provider in self.unusable:
+        if self.is_unusable(provider):
             return END_OF_TIME
         if len(evidence.strikes) < STRIKES:
             return None

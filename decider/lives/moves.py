@@ -57,7 +57,7 @@ class Moves:
         self._no_moves: dict[ProviderKind, NoMove] = {}
         self._possible: list[Move] = []
         """At most one move from each entry, the last entry first."""
-        free = [e for e in survey.that_are(Availability.OPEN) if not survey.has_taker(e)]
+        free = [e for e in survey.with_places() if not survey.has_taker(e)]
         for source in reversed(survey.entries) if free else ():
             moves = (self._move_of(task, source, free) for task in self._candidates(source))
             if move := next(filter(None, moves), None):
@@ -113,6 +113,8 @@ class Moves:
         if survey.record(entry).is_paid and not entry.failover and self._may_be_typo():
             self._no_moves[provider] = NoMove.MAY_BE_TYPO
             return False
+        if entry.spares:  # No look is needed, and it would count these machines as taken.
+            return True
         if survey.was_visited(entry):
             self._no_moves[provider] = NoMove.VAIN_VISIT
             return False

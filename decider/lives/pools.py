@@ -6,10 +6,13 @@
   waits until that is confirmed, so the task never runs again while that machine may exist.
 - A pool has as many machines as there are due and unfinished tasks, up to `parallel`.  A spare one
   is given back after `idle_timeout`.
+- A job that lists providers has a pool at each entry.  Only a task that was sent there makes a
+  machine, and `spares.py` says which others stay.
 
 See "Pools" in docs/design.md.
 """
 
+from collections.abc import Collection, Iterable
 from datetime import datetime, timedelta
 
 from msgspec import Struct
@@ -17,22 +20,25 @@ from msgspec.structs import replace
 
 from cluster_reconciler.decider import tries
 from cluster_reconciler.decider.life import Life
+from cluster_reconciler.decider.lives.entries import PoolUse, can_leave, lacks_machine
 from cluster_reconciler.decider.lives.groups import Condition, Groups, needs_setup
 from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.retry import later
 from cluster_reconciler.decider.state import (
     DESTROYED,
+    Backlog,
     ClusterState,
     ManagedNode,
     assignment_of,
     hardware_of,
     has_slot,
     is_live,
+    life_of,
 )
 from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
 from cluster_reconciler.messages.ids import pool_of
 from cluster_reconciler.messages.money import PRICE
-from cluster_reconciler.messages.pools import USE_LASTS, Place
+from cluster_reconciler.messages.pools import USE_LASTS, Place, served_by
 
 _Conditions = frozenset[Condition]
 
@@ -57,13 +63,18 @@ class Pool(Struct, frozen=True, gc=False):
     """The ids of the free machines that all waiting tasks avoid.  A task avoids a machine whose
     host it has already failed on.
     """
+    claims: dict[LogicalNodeId, ManagedNode] = {}
+    """In a list's pool, the node whose machine or request each waiting task counts on."""
+    unclaimed: tuple[ManagedNode, ...] = ()
+    """In a list's pool, the other free nodes that have an attempt, the readiest first."""
 
     @classmethod
     def of(
-        cls, group: NodeGroupId, groups: Groups, observed: ClusterState, desired: ExpandedShape
+        cls, pool: NodeGroupId, groups: Groups, observed: ClusterState, desired: ExpandedShape
     ) -> "Pool":
-        """Work out which task gets which machine in this group's pool."""
-        nodes, members = observed.nodes, groups.members[pool_of(group)]
+        """Work out which task gets which machine in this pool."""
+        group = served_by(pool)
+        nodes = observed.nodes
         at_work = sorted(
             (nodes[task_id] for task_id in groups.pooled[group]), key=lambda task: task.attempt
         )
@@ -72,27 +83,120 @@ class Pool(Struct, frozen=True, gc=False):
             for task in at_work
             if (machine := machine_of(task, observed))
         }
-        if group not in desired.pools:
+        if pool not in desired.pools.get(group, ()):
             return cls(tasks, {}, frozenset())
         free = {
             name: conditions
-            for name, conditions in members.items()
+            for name, conditions in groups.members[pool].items()
             if name not in tasks and _may_serve(conditions)
         }
         order = sorted(free, key=lambda name: _rank(name, nodes.get(name), free[name]))
-        # A machine that was found without its stored state may still run any of the tasks.
-        is_safe = not any(Condition.UNACCOUNTED in conditions for conditions in members.values())
+        is_safe = not groups.has_unknown_task(group, desired)
         ready = [nodes[name] for name in order if is_safe and Condition.PREPARED in free[name]]
         seekers = [task for task in at_work if _seeks(task, groups.members[group])]
+        if pool in desired.listed_pools:
+            seekers = [task for task in seekers if _stays_at(desired.lives[pool].provider, task)]
         offers = _offers(seekers, ready)
         offered = {offer.node for offer in offers.values()}
         unused = {node.record.logical_node_id for node in ready} - offered
         refused = frozenset(unused if len(offers) < len(seekers) else ())
-        due = len(seekers) + groups.machines_needed(group, desired)
-        busy = sum(map(has_slot, tasks.values()))
-        more = min(due, desired.lives[group].at_once - busy) - len(offered)
         others = [name for name in order if name not in offered and name not in refused]
-        return cls(tasks, offers, frozenset((*offered, *others[: max(0, more)])), refused)
+        if pool in desired.listed_pools:
+            kept = observed.backlogs.get(group, Backlog()).kept
+            result = cls(tasks, offers, frozenset(), refused)._claimed(seekers, others, kept, nodes)
+        else:
+            due = len(seekers) + groups.machines_needed(group, desired)
+            busy = sum(map(has_slot, tasks.values()))
+            more = min(due, desired.lives[group].at_once - busy) - len(offered)
+            result = cls(tasks, offers, frozenset((*offered, *others[: max(0, more)])), refused)
+        if too_many := _beyond_limit(pool, result.needed, groups, observed, desired):
+            return replace(result, needed=result.needed.difference(too_many))
+        return result
+
+    def _claimed(
+        self,
+        seekers: Iterable[ManagedNode],
+        others: Collection[LogicalNodeId],
+        kept: Collection[LogicalNodeId],
+        nodes: dict[LogicalNodeId, ManagedNode],
+    ) -> "Pool":
+        """Return a list's pool in which each task without an offer counts on one of `others`."""
+        begun = {name: nodes[name] for name in others if name in nodes and has_slot(nodes[name])}
+        order = sorted(begun, key=lambda name: _rank_of_request(begun[name]))
+        order += (name for name in others if name not in begun)
+        waiting = (task.record.logical_node_id for task in seekers)
+        awaited = dict(zip((n for n in waiting if n not in self.offers), order, strict=False))
+        rest = [name for name in order[len(awaited) :] if name in begun]
+        claims = {task: begun[name] for task, name in awaited.items() if name in begun}
+        claims |= {task: nodes[offer.node] for task, offer in self.offers.items()}
+        needed = {*awaited.values(), *(offer.node for offer in self.offers.values())}
+        needed.update(name for name in rest if name in kept)
+        unclaimed = tuple(begun[name] for name in rest)
+        return replace(self, needed=frozenset(needed), claims=claims, unclaimed=unclaimed)
+
+
+def _stays_at(provider: str, task: ManagedNode) -> bool:
+    return task.record.desired.provider == provider and not life_of(task).leaves
+
+
+def _rank_of_request(node: ManagedNode) -> tuple[int, int]:
+    """Return a sort key that puts machines first, and last the request that is best given up."""
+    if not lacks_machine(node):
+        return 0, 0
+    return 1 + can_leave(node), node.attempt
+
+
+def _beyond_limit(
+    pool: NodeGroupId,
+    needed: Collection[LogicalNodeId],
+    groups: Groups,
+    observed: ClusterState,
+    desired: ExpandedShape,
+) -> list[LogicalNodeId]:
+    """Return the `needed` nodes that must wait until the machines of an earlier pool are gone.
+
+    A job's pool gets another name when the job gains or loses its list.
+    """
+    spec = desired.lives[pool]
+    job = served_by(pool)
+    earlier = pool_of(job) if pool in desired.listed_pools else pool_of(job, spec.provider)
+    machines = (observed.nodes[name] for name in groups.slotted[earlier])
+    left = sum(machine.record.desired.provider == spec.provider for machine in machines)
+    if not left:
+        return []
+    own = groups.slotted[pool]
+    new = sorted(name for name in needed if name not in own)
+    return new[max(0, spec.at_once - left - len(own)) :]
+
+
+def use_of_pools(
+    job: NodeGroupId, groups: Groups, observed: ClusterState, desired: ExpandedShape
+) -> PoolUse:
+    """Return what the rules of a job's list must know about its pools."""
+    stand_ins = {}
+    unclaimed: list[ManagedNode] = []
+    for name in desired.pools.get(job, ()):
+        pool = Pool.of(name, groups, observed, desired)
+        for task, machine in pool.claims.items():
+            stand_ins[task] = _stand_in(machine, observed.nodes[task])
+        unclaimed += pool.unclaimed
+    return PoolUse(stand_ins, unclaimed)
+
+
+def _stand_in(machine: ManagedNode, task: ManagedNode) -> ManagedNode:
+    """Return the task as it would be if it had asked for the machine itself.
+
+    The provider answers only the pool's node.  So this value, which is never stored, shows a list's
+    rules whether the entry is full, and whether the task may leave.
+    """
+    has_error = machine.retry.last_error_attempt == machine.attempt
+    return replace(
+        machine,
+        attempt=task.attempt,
+        record=replace(machine.record, logical_node_id=task.record.logical_node_id),
+        retry=replace(machine.retry, last_error_attempt=task.attempt if has_error else None),
+        life=replace(life_of(machine), goes_to=life_of(task).goes_to),
+    )
 
 
 def machine_of(task: ManagedNode, observed: ClusterState) -> ManagedNode | None:

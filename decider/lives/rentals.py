@@ -91,9 +91,9 @@ def with_larger_pool(
     """Return a shape in which a group with `reuse` may rent one more machine for each that stays
     off.  Return None if `desired` allows that already.
     """
-    if group not in desired.pools or not desired.lives[group].parallel:
+    if not any(desired.lives[pool].parallel for pool in desired.pools.get(group, ())):
         return None
-    shape, nodes = desired.shape, map(state.nodes.get, desired.members[desired.pools[group]])
+    shape, nodes = desired.shape, map(state.nodes.get, desired.machines_of(group))
     count = sum(is_stranded(node) for node in nodes if node)
     if count <= shape.extra_machines.get(group, 0):
         return None

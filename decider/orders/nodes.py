@@ -43,7 +43,8 @@ from cluster_reconciler.messages import (
 )
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.chosen_jobs import chosen_jobs
-from cluster_reconciler.messages.pools import is_pool
+from cluster_reconciler.messages.ids import pool_of
+from cluster_reconciler.messages.pools import is_pool, served_by
 from cluster_reconciler.messages.shape import ALL_LIVES, EVICTED, with_their_gangs
 from cluster_reconciler.messages.text import listed
 
@@ -210,7 +211,13 @@ def _chosen_jobs(order: OrderNodes, desired: ExpandedShape) -> tuple[LogicalNode
 
 
 def _is_known(name: str, desired: ExpandedShape) -> bool:
-    return name in desired.nodes or name in desired.stopped or name in desired.members
+    is_group = name in desired.members or _means_all_pools(name, desired)
+    return name in desired.nodes or name in desired.stopped or is_group
+
+
+def _means_all_pools(name: str, desired: ExpandedShape) -> bool:
+    """Return whether the name is JOB.pool, which stands for the pools at all entries of a list."""
+    return name in map(pool_of, desired.listed_pools.values())
 
 
 def _with_order(
@@ -267,8 +274,8 @@ def _failed_machines(
     A pool is a set of machines that a group's tasks share.  Each machine is identified by its node
     id.
     """
-    pools = filter(None, map(desired.pools.get, {*map(group_of, tasks)}))
-    nodes = (state.nodes.get(name) for pool in pools for name in desired.members[pool])
+    jobs = {*map(group_of, tasks)}
+    nodes = (state.nodes.get(name) for job in jobs for name in desired.machines_of(job))
     return {
         node.record.logical_node_id for node in nodes if node and node.life and node.life.result
     }
@@ -332,6 +339,8 @@ def _nodes_called(name: str, desired: ExpandedShape) -> set[LogicalNodeId]:
         return {LogicalNodeId(name)}
     if name in desired.members:
         return {*desired.members[NodeGroupId(name)]}
+    if _means_all_pools(name, desired):
+        return {*desired.machines_of(served_by(name))}
     known = f"the groups are: {listed(list(desired.members)) or 'none'}"
     group = group_of(name)
     if name in desired.removed:

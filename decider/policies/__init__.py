@@ -81,7 +81,7 @@ class Policies:
 
     def fold(self, situation: Situation, node: ManagedNode, news: NodeObservation) -> ManagedNode:
         """Return a node that has lives with the report folded in, as the policies count it."""
-        if node.record.group_id in situation.desired.provider_lists:
+        if situation.desired.has_list(node.record.group_id):
             return self.lists.fold(situation, node, news)
         return fold_fairly(situation, node, news)
 

@@ -126,7 +126,7 @@ class HostPolicy:
         due = sorted(judge.due)
         judge.due = set()
         if avoided and group in desired.pools:
-            yield from _leaving_machines(desired.members[desired.pools[group]], avoided, state)
+            yield from _leaving_machines(desired.machines_of(group), avoided, state)
         for node_id in due:
             node = state.nodes.get(node_id)
             if node is None or (life := node.life) is None or node_id not in desired.nodes:

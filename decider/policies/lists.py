@@ -1,7 +1,8 @@
 """Says where the tasks of jobs that list providers go next, in `ClusterState.backlogs`.
 
 The rules are in `lives/`: `backlog.py` places the queued tasks, `moves.py` the waiting ones and
-`failover.py` the failed ones.  `failing_providers.py` sets entries aside.
+`failover.py` the failed ones.  `failing_providers.py` sets entries aside, and `spares.py` keeps
+the free machines of their pools.
 
 A service's nodes count as tasks here.  Their further rules are in `services.py`, beside this file.
 """
@@ -24,6 +25,7 @@ from cluster_reconciler.decider.lives.failover import Failovers
 from cluster_reconciler.decider.lives.groups import Groups
 from cluster_reconciler.decider.lives.moves import Moves, after_move
 from cluster_reconciler.decider.lives.results import is_current
+from cluster_reconciler.decider.lives.spares import failed_machines, failed_setups, kept_until
 from cluster_reconciler.decider.notices import (
     CalledBack,
     FailedOver,
@@ -47,6 +49,7 @@ from cluster_reconciler.decider.state import (
 )
 from cluster_reconciler.messages import (
     Lifecycle,
+    LogicalNodeId,
     NodeGroupId,
     NodeObservation,
     ProviderKind,
@@ -108,6 +111,11 @@ class _JobIndex:
         else:
             self.failovers.forget(name)
 
+    def note_setups(self, failed: set[ProviderKind]) -> None:
+        if failed != self.history.failed_setups:
+            self.history.failed_setups = failed
+            self.records = None
+
 
 class _JobStep(NamedTuple):
     """The changes for one job that come before the plan."""
@@ -133,17 +141,20 @@ class ListPolicy:
 
     def fold(self, situation: Situation, task: ManagedNode, news: NodeObservation) -> ManagedNode:
         """Return the task with `news` folded in, and note what that says about its provider."""
-        if not situation.desired.lives[task.record.group_id].boot.is_job:
+        group = task.record.group_id
+        name = situation.desired.listed_pools.get(group, group)
+        if not situation.desired.lives[name].boot.is_job:
             return self._index_of(task).pauses.fold(situation, task, news)
-        if task.failed_rentals >= RENTALS_MAX - 1 and _has_alternative(task, situation.state):
+        if task.failed_rentals >= RENTALS_MAX - 1 and _has_alternative(name, task, situation.state):
             # One more unusable machine would fail the task, so its provider takes the blame.
             excused = fold_fairly(situation, replace(task, failed_rentals=0), news)
             if excused.failed_rentals:
-                job = self._jobs[task.record.group_id]
+                job = self._jobs[name]
                 job.history.unusable.add(task.record.desired.provider)
                 job.records = None
                 return replace(excused, failed_rentals=0)
-        return with_provider_setback(task, with_answer(fold_fairly(situation, task, news), news))
+        folded = with_answer(fold_fairly(situation, task, news), news)
+        return with_provider_setback(task, folded) if name == group else folded
 
     def _index_of(self, node: ManagedNode) -> _JobIndex:
         """Return the index of the node's group.  A report may come before its first cycle."""
@@ -169,7 +180,8 @@ class ListPolicy:
         state = situation.state
         backlogs = {name: _reopened(old, providers) for name, old in state.backlogs.items()}
         tasks = [NodeRevision(without_setbacks_on(t, providers)) for t in state.nodes.values()]
-        return Revision(state=replace(state, backlogs=backlogs), nodes=tasks)
+        machines = failed_machines(providers, state, situation.desired)
+        return Revision(state=replace(state, backlogs=backlogs), nodes=tasks, forgotten=machines)
 
     # -- before the plan --------------------------------------------------------------------------
 
@@ -187,9 +199,11 @@ class ListPolicy:
         self._desired = desired
         revised = []
         for name, job in self._jobs.items():
+            if name in desired.pools and name in desired.provider_lists:
+                job.note_setups(failed_setups(name, job.history, situation.groups(), desired))
             if not job.failovers.has_work:
                 continue
-            ruled_out = job.history.unusable.union(desired.out_of_budget)
+            ruled_out = job.history.unusable.union(job.history.failed_setups, desired.out_of_budget)
             entries = entries_of(desired.lives[name]).values()
             usable = [entry for entry in entries if entry.provider not in ruled_out]
             stalls_at = state.backlogs[name].stalls_at if name in state.backlogs else None
@@ -221,6 +235,7 @@ class ListPolicy:
         notices: list[PolicyNotice] = []
         nodes: list[NodeRevision] = []
         moments: list[datetime] = []
+        replan: list[LogicalNodeId] = []
         for name in situation.desired.provider_lists:
             old = state.backlogs.get(name) or Backlog()
             if old.records is not (records := self._records(name, situation.desired)):
@@ -229,12 +244,13 @@ class ListPolicy:
             backlogs[name] = step.backlog
             notices += _changed_verdicts(name, step.backlog, self._jobs[name])
             nodes += step.nodes
+            replan += (*step.backlog.assigned, *sorted(step.backlog.kept ^ old.kept))
             moments += step.moments
         return Revision(
             state=replace(state, backlogs=backlogs),
             notices=notices,
             nodes=nodes,
-            replan=[task for backlog in backlogs.values() for task in backlog.assigned],
+            replan=replan,
             wake_at=min((at for at in moments if at > situation.now), default=None),
         )
 
@@ -273,8 +289,14 @@ class ListPolicy:
             survey = Survey(rested, name, groups, state, desired, now, failovers=failovers)
             moves = Moves(survey)
         backlog = survey.backlog()
-        nodes = [_leaving(task, backlog) for task in leaving]
+        # A task that awaits a pool has a stand-in, which must not be stored.
+        tasks = (state.nodes[task.record.logical_node_id] for task in leaving)
+        nodes = [_leaving(task, backlog) for task in tasks]
         moments = [*survey.moments(), *moves.moments()]
+        if name in desired.pools or backlog.kept:
+            kept = kept_until(survey)
+            backlog = replace(backlog, kept=frozenset(kept))
+            moments += (until for until in kept.values() if until < END_OF_TIME)
         if desired.lives[name].boot.is_job:
             return _JobStep(moves.with_looks(backlog, {}), nodes, moments)
         departures = Departures(survey, name, groups, situation)
@@ -308,9 +330,9 @@ def forget_room(situation: Situation) -> Revision:
     return Revision(state=replace(state, backlogs=backlogs), replan=assigned)
 
 
-def _has_alternative(task: ManagedNode, state: ClusterState) -> bool:
+def _has_alternative(job: NodeGroupId, task: ManagedNode, state: ClusterState) -> bool:
     """Return whether another provider than the task's own may still work."""
-    backlog = state.backlogs.get(task.record.group_id, Backlog())
+    backlog = state.backlogs.get(job, Backlog())
     working = {name for name, record in backlog.records.items() if not record.set_aside_until}
     others = working - {task.record.desired.provider}
     return any(backlog.entries[p].availability is not Availability.BUDGET_SPENT for p in others)
@@ -353,5 +375,10 @@ def _changed_verdicts(
                 yield ProviderCleared(provider, group)
         elif state.availability is Availability.FAILING:
             job.announced.add(provider)
-            witnesses = job.history.witnesses(provider)
-            yield ProviderSetAside(provider, group, witnesses, is_pause=until != END_OF_TIME)
+            yield ProviderSetAside(
+                provider,
+                group,
+                job.history.witnesses(provider),
+                is_pause=until != END_OF_TIME,
+                is_setup=provider in job.history.failed_setups,
+            )

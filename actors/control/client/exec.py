@@ -24,7 +24,7 @@ from cluster_reconciler.executors import inside
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.inside import Visit, VisitFailed
 from cluster_reconciler.messages.addresses import group_of
-from cluster_reconciler.messages.ids import POOL
+from cluster_reconciler.messages.ids import is_pool_name
 from cluster_reconciler.messages.pools import USE_LASTS
 
 PIECE_BYTES = 64 * 1024
@@ -104,7 +104,7 @@ class ClientSessions:
         self._sessions.add(session)
         ended = threading.Event()
         try:
-            if group_of(node).endswith(POOL):
+            if is_pool_name(group_of(node)):
                 in_background(self._report_use, node, ended)
             with session, _limited(session, node, request, self._timeout, spent):
                 self._refuse_if_closed(node)

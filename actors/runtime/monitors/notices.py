@@ -16,7 +16,7 @@ from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.system.clock import Clock
 from cluster_reconciler.actors.system.text import one_line
 from cluster_reconciler.executors.provider import Wait
-from cluster_reconciler.messages import AttemptIdentity, Step, WaitKind
+from cluster_reconciler.messages import AttemptIdentity, LogicalNodeId, Step, WaitKind
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.uncoded import wait_kind_of
 
@@ -119,10 +119,15 @@ class ProviderNotices:
             return status
         now, lent = self._clock.now(), {node.runs_on for node in status.nodes}
         attempts = {node.node: node.attempt for node in status.nodes}
+        owners = {node.node: node.runs_on for node in status.nodes if node.runs_on}
+
+        def machine_of(node: LogicalNodeId) -> tuple[LogicalNodeId, int | None]:
+            # Providers report waits by machine, so show a pool machine's wait on its task.
+            owner = LogicalNodeId(owners.get(node, node))
+            return owner, attempts.get(owner)
 
         def shown(node: NodeStatus) -> NodeStatus:
-            # Providers report waits by machine, so show a pool machine's wait on its task.
-            key = node.runs_on or node.node, attempts.get(node.runs_on or node.node)
+            key = machine_of(node.node)
             if key not in waits or node.node in lent:
                 return node
             (wait, since), until = waits[key], node.until
@@ -145,10 +150,12 @@ class ProviderNotices:
         silent = {key for key, (wait, _) in waits.items() if wait.unreachable}
 
         def explained(entry: EntryStatus) -> EntryStatus:
-            unheard = tuple(task for task in entry.running if (task, attempts.get(task)) in silent)
+            unheard = tuple(task for task in entry.running if machine_of(task) in silent)
             running = tuple(task for task in entry.running if task not in unheard)
             entry = replace(entry, running=running, waiting=entry.waiting + unheard)
-            key = next(((task, attempts.get(task)) for task in entry.waiting), None)
+            # With `reuse`, the provider explains itself to the node that asks for the machine.
+            asking = (*entry.requests, *entry.waiting) if entry.waiting else ()
+            key = next(map(machine_of, asking), None)
             return replace(entry, waits_for=waits[key][0].what) if key in waits else entry
 
         entries = tuple(map(explained, status.entries))

@@ -13,6 +13,8 @@ from cluster_reconciler.actors.system.text import listed, one_line
 from cluster_reconciler.decider.state import SET_ASIDE
 from cluster_reconciler.messages import NodeGroupId, NodeIntent, NodeStage, Step, WaitKind
 from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.ids import ENTRY_POOL
+from cluster_reconciler.messages.pools import served_by
 
 GRACE_S = 2.0
 """The seconds to wait after a node is refused a machine before deciding whether to end the run, in
@@ -121,7 +123,7 @@ class ProvisioningErrors:
         """Return the errors of the nodes that no other provider may serve."""
         served = {entry.group for entry in status.entries if _may_serve(entry)}
         failing = self._failing(status)
-        return {name: error for name, error in failing.items() if group_of(name) not in served}
+        return {name: error for name, error in failing.items() if _job_of(name) not in served}
 
     def _failing(self, status: ClusterStatus) -> dict[str, _ProvisioningError]:
         errors = self._errors.copy()
@@ -137,6 +139,12 @@ class ProvisioningErrors:
             if node.attempt == error.attempt or status.generation == error.generation:
                 blocked[node.node] = error
         return blocked
+
+
+def _job_of(node: str) -> str:
+    """Return the node's group.  The pool at an entry of a list asks for its job's machines."""
+    group = group_of(node)
+    return served_by(group) if ENTRY_POOL in group else group
 
 
 def _may_serve(entry: EntryStatus) -> bool:
@@ -157,7 +165,7 @@ def _is_asking(node: NodeStatus) -> bool:
 def _seeking_in_lists(status: ClusterStatus) -> set[str]:
     """Return the tasks that list providers, and still need a machine."""
     jobs = {entry.group for entry in status.entries}
-    tasks = (node for node in status.nodes if node.group in jobs and node.desired)
+    tasks = (node for node in status.nodes if _job_of(node.node) in jobs and node.desired)
     return {task.node for task in tasks if not (task.result or _has_machine(task))}
 
 
@@ -166,7 +174,7 @@ def _why(blocked: dict[str, _ProvisioningError], status: ClusterStatus) -> str:
     for name, error in blocked.items():
         alike.setdefault(error.cause, []).append(name)
     cause, names = next(iter(alike.items()))
-    entries = (entry for entry in status.entries if entry.group == group_of(names[0]))
+    entries = (entry for entry in status.entries if entry.group == _job_of(names[0]))
     cause = "; ".join(f"{e.provider}: {e.last_error}" for e in entries if e.last_error) or cause
     return one_line(f"{listed(names)} {'gets' if len(names) == 1 else 'get'} no machine: {cause}")
 

@@ -26,7 +26,8 @@ from cluster_reconciler.executors.listings import is_incidental
 from cluster_reconciler.executors.patterns import lazy_pattern
 from cluster_reconciler.executors.providers.process.sessions import INHERITED, NEVER_INHERITED
 from cluster_reconciler.executors.redaction import handed_over
-from cluster_reconciler.messages import ClusterShape, LogicalNodeId
+from cluster_reconciler.messages import ClusterShape, LogicalNodeId, RunNodeGroupSpec
+from cluster_reconciler.messages.ids import pool_of
 from cluster_reconciler.messages.pools import is_pool, served_by
 from cluster_reconciler.messages.spec_changes import COPY
 
@@ -108,7 +109,7 @@ def run_again(desired: DesiredShape, new: LoadedShape, request: Again) -> tuple[
             raise RequestRefused(f"{path} has changed, and a machine gets its inputs only once")
 
     def stale(shape: ClusterShape) -> Iterator[LogicalNodeId]:
-        groups = {pool.group_id: pool for group in shape.groups if (pool := group.pool)}
+        groups = {pool.group_id: pool for group in shape.groups for pool in group.pools}
         for name, node in pools.items():
             old, group = node.record.desired.boot, groups.get(node.record.group_id)
             if not (group and is_live(node) and node.life and (job := group.boot.lifecycle)):
@@ -134,7 +135,7 @@ def run_again(desired: DesiredShape, new: LoadedShape, request: Again) -> tuple[
             if job.setup != "true":
                 kept = f"it does not use {listed(edited)}" if edited else "no file was edited"
                 decision = f"is repeated: {why}" if why else f"is not repeated: {kept}"
-                lines[f"the setup of {served_by(group.group_id)} {decision}"] = None
+                lines[f"the setup of {_job_of(group)} {decision}"] = None
 
     update = partial(
         cluster.internals.run_again,
@@ -146,6 +147,12 @@ def run_again(desired: DesiredShape, new: LoadedShape, request: Again) -> tuple[
     if not all(group.boot.lifecycle for group in new.shape.groups):
         cluster.update_code()
     return (*lines,)
+
+
+def _job_of(pool: RunNodeGroupSpec) -> str:
+    """Return the name of the pool's job, with the provider if the job lists several."""
+    job = served_by(pool.group_id)
+    return job if pool.group_id == pool_of(job) else f"{job} on {pool.provider}"
 
 
 def _newer(paths: Iterable[str], since: datetime | None) -> Iterator[str]:

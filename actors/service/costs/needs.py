@@ -27,6 +27,7 @@ from cluster_reconciler.messages import (
     RunNodeGroupSpec,
 )
 from cluster_reconciler.messages.conflicts import lifecycle_of
+from cluster_reconciler.messages.pools import is_pool, is_pooled, served_by
 from cluster_reconciler.messages.spec_changes import SpecChange, change_between, is_same_work
 
 
@@ -64,11 +65,13 @@ class EntryLimits(Struct, frozen=True):
     """Whether all tasks have ended.  They count nevertheless, since `restart` shows no quote."""
     failover: bool = False
     """Whether it takes the tasks that have failed elsewhere.  A job with one try has none."""
+    with_idle: int = 0
+    """How many machines a job with `reuse` may hold.  Its `parallel` does not count idle ones."""
 
     @property
     def at_once(self) -> int:
-        """Return how many machines the job can use at once, over all its providers."""
-        return int(min(self.tasks, self.parallel))
+        """Return how many machines the job can hold at once, over all its providers."""
+        return self.with_idle or int(min(self.tasks, self.parallel))
 
 
 class Need(Struct, frozen=True):
@@ -124,6 +127,7 @@ class Need(Struct, frozen=True):
             self.entry.wait < old.entry.wait
             or (self.entry.failover and not old.entry.failover)
             or self.entry.parallel > old.entry.parallel
+            or bool(self.entry.with_idle and not old.entry.with_idle)
             or (self.group.parallel or inf) > (old.group.parallel or inf)
         )
 
@@ -275,7 +279,7 @@ def _needs_of_list(
                 done.add(spec.logical_node_id)
                 if not node.has_succeeded:
                     failed.add(spec.logical_node_id)
-            elif node.keeps_machine(spec):
+            elif node.keeps_machine(spec) and not is_pooled(spec):
                 own[spec.logical_node_id] = node.price
     done.update(shape.cancelled)
     unfinished = [task for task in shape.tasks_of(group) if task not in done]
@@ -286,20 +290,47 @@ def _needs_of_list(
     goes_on = bool(unfinished) or may_revive
     tasks = [*unfinished, *sorted(failed)] if goes_on else [*shape.tasks_of(group)]
     waits = {str(entry.provider): entry.wait for entry in group.providers}
+    limit = group.parallel or inf
+    with_idle = group.machines_at_once if group.pools else 0
     for provider, own in kept.items():
         if provider not in paid or not tasks:
             continue
         alone = shape.group_on(group, provider)
+        staying, leaving = _reused_machines(shape, group, provider, known.values())
+        prices = (*own.values(), *staying, *leaving)
         if provider in group.provider_names:
             pinned = _earlier_machines(shape, alone, {*unfinished, *failed})
             outgoing = own.keys() & pinned  # `restart` replaces these without a quote.
             waiting = tuple(task for task in tasks if task not in own or task in outgoing)
+            waiting = waiting[len(staying) :]  # Each machine of a pool takes a task.
             wait = waits.get(provider, timedelta(0))
-            limit = group.parallel or inf
-            entry = EntryLimits(wait, limit, len(tasks), not goes_on, provider in takers)
-            yield Need(alone, tuple(own.values()), waiting, entry, pinned, len(outgoing))
-        elif own:
-            yield Need(alone, tuple(own.values()), ())
+            entry = EntryLimits(wait, limit, len(tasks), not goes_on, provider in takers, with_idle)
+            yield Need(alone, prices, waiting, entry, pinned, len(outgoing) + len(leaving))
+        elif prices:
+            yield Need(alone, prices, ())
+
+
+def _reused_machines(
+    shape: ClusterShape, group: RunNodeGroupSpec, provider: str, known: Iterable[Known]
+) -> tuple[list[float | None], list[float | None]]:
+    """Return the prices of the job's pool machines at the provider.
+
+    First come those that stay, and then those that have left the shape and end with their tasks.
+    """
+    pools = (pool for pool in group.pools if pool.provider == provider)
+    wanted = {spec.logical_node_id: spec for pool in pools for spec in shape.specs_of(pool)}
+    staying = []
+    leaving = []
+    for node in known:
+        is_own = is_pool(node.spec) and served_by(node.spec.group_id) == group.group_id
+        if not is_own or node.is_done or node.spec.provider != provider:
+            continue
+        spec = wanted.get(node.spec.logical_node_id)
+        if spec is None:
+            leaving.append(node.price)
+        elif node.keeps_machine(spec):
+            staying.append(node.price)
+    return staying, leaving
 
 
 def _earlier_machines(

@@ -81,6 +81,9 @@ class CheckedOnEach:
                     stay=entry.stay,
                 )
             )
+        # A kind that ignores `reuse` drops this key, and may come first.
+        timeout = next(filter(None, (spec.idle_timeout for spec in specs.values())), None)
+        first = replace(first, idle_timeout=timeout or first.idle_timeout)
         return replace(first, parallel=listed.parallel, providers=tuple(providers))
 
     def on_other_tables(

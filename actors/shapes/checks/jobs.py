@@ -86,8 +86,8 @@ def judge_jobs(document: Document, checked: Checked, *, is_whole: bool) -> None:
     is_clear, had_faults = not document.has_fault_in(DECISIVE), bool(document.faults)
     for path, group in checked.groups.items():
         _judge_group(document, checked, path)
-        if group.of_lifecycle("reuse") and path not in checked.lists:
-            _judge_reuse(document, path, group, checked.providers[group.provider].kind)
+        if group.of_lifecycle("reuse"):
+            _judge_reuse(document, checked, path)
         for key, cause, remedy in _ineffective_keys(document, path, group) if is_clear else ():
             document.conflict(key_path_of(document, path, key), cause, remedy)
         _judge_step_in_workdir(document, checked, path)
@@ -423,22 +423,23 @@ def _judge_events(document: Document, key_path: Path, summary: str) -> None:
             document.notice(key_path, f"if this names event files, they cannot be read: {error}")
 
 
-def _judge_reuse(document: Document, path: Path, group: GroupTable, kind: str) -> None:
+def _judge_reuse(document: Document, checked: Checked, path: Path) -> None:
     """Check a group that sets `reuse`, which makes its tasks take turns on the same machines.
 
     It is an error for `setup` to use a `matrix` variable, because one setup serves many tasks.
 
-    Add a notice if `reuse` would do nothing.  That is so if the provider `kind` ignores it, or if
+    Add a notice if `reuse` would do nothing.  That is so if the provider's kind ignores it, or if
     each task would get its own machine because `parallel` is not set.  SSH hosts are limited in
     number, and need no `parallel`.
     """
-    uses = re.findall(r"\$(?:\(\(.*?\)\)|(?:\{[#!]?)?\w+)", group.of_lifecycle("setup") or "")
-    used = re.findall(r"\w+", " ".join(uses))
-    names = {name for row in group.matrix for name in row}
-    if name := next((name for name in used if name in names), None):
+    group = checked.groups[path]
+    kind = checked.providers[group.provider].kind
+    if name := value_in_setup(group):
         cause = f"with reuse, one setup serves many tasks, so it gets no ${name} from matrix"
         remedy = "move that step into the command, or remove reuse"
         document.conflict(key_path_of(document, path, "setup"), cause, remedy)
+    if path in checked.lists:
+        return  # `judge_lists` sees all of its providers.
     if kind in OWN_MACHINES:
         text = f"reuse has no effect on kind {kind}: each task gets its own folder and setup"
         document.notice(key_path_of(document, path, "reuse"), text)
@@ -447,6 +448,14 @@ def _judge_reuse(document: Document, path: Path, group: GroupTable, kind: str) -
         cause = f"without parallel, each of the {group.count} tasks gets its own machine and setup"
         remedy = "set parallel to the number of machines that they are to share"
         document.notice(key_path_of(document, path, "reuse"), f"{cause}; {remedy}")
+
+
+def value_in_setup(group: GroupTable) -> str | None:
+    """Return the first variable of the group's `matrix` that its `setup` uses, if any."""
+    uses = re.findall(r"\$(?:\(\(.*?\)\)|(?:\{[#!]?)?\w+)", group.of_lifecycle("setup") or "")
+    used = re.findall(r"\w+", " ".join(uses))
+    names = {name for row in group.matrix for name in row}
+    return next((name for name in used if name in names), None)
 
 
 def _ineffective_keys(

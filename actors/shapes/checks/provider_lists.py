@@ -7,7 +7,13 @@ from functools import partial
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.shapes.checks.each_provider import CheckedOnEach
-from cluster_reconciler.actors.shapes.checks.jobs import DECISIVE, as_it_runs, key_path_of
+from cluster_reconciler.actors.shapes.checks.jobs import (
+    DECISIVE,
+    as_it_runs,
+    key_path_of,
+    value_in_setup,
+)
+from cluster_reconciler.actors.shapes.schema.group_spec import OWN_MACHINES
 from cluster_reconciler.executors.durations import FINISH
 from cluster_reconciler.executors.kinds import kind_of
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
@@ -56,7 +62,10 @@ def judge_lists(each: CheckedOnEach, *, is_whole: bool) -> None:
             document.conflict(key_path, cause, remedy)
         if is_whole:
             _judge_entries(each, path, group)
-            _judge_stays(each, path, group)
+            if group.boot.is_job:
+                _judge_reuse(each, path, group)
+            else:
+                _judge_stays(each, path)
         _judge_failover(each, path, group)
     _judge_addresses(each, listed)
 
@@ -68,10 +77,8 @@ def _judge_addresses(each: CheckedOnEach, listed: Mapping[NodeGroupId, RunNodeGr
             document.conflict(key_path_of(document, path, key), cause, remedy)
 
 
-def _judge_stays(each: CheckedOnEach, path: Path, group: RunNodeGroupSpec) -> None:
+def _judge_stays(each: CheckedOnEach, path: Path) -> None:
     """Add a notice for each later entry of a service that rents, and would keep its nodes."""
-    if group.boot.is_job:
-        return
     for entry in each.first.lists[path].entries[1:]:
         if kind_of(entry.kind).rents and not entry.stay:
             cause = f"nodes on {entry.name} keep their rentals when an earlier entry has room again"
@@ -91,6 +98,28 @@ def _judge_failover(each: CheckedOnEach, path: Path, group: RunNodeGroupSpec) ->
         if entry.failover:
             text = f"this does nothing, since with {cause} a task runs only once; {remedy}"
             each.document.caution((*entry.path, "failover"), text)
+
+
+def _judge_reuse(each: CheckedOnEach, path: Path, group: RunNodeGroupSpec) -> None:
+    """Add a notice if `reuse` does nothing, or if it would save rentals."""
+    kinds = {name: each.providers[name].kind for name in group.provider_names}
+    if group.pools:
+        if all(kind in OWN_MACHINES for kind in kinds.values()):
+            text = "reuse has no effect on these kinds: each task gets its own folder and setup"
+            each.document.notice((*path, "reuse"), text)
+        return
+    tables = each.tables(path)
+    for number, alone in enumerate(group.on_each_provider()):
+        name = alone.provider
+        job = alone.boot.lifecycle
+        is_prepared = job is not None and bool(job.setup or job.requirements)
+        could_share = alone.count > alone.at_once and not value_in_setup(tables[name])
+        if is_prepared and could_share and kind_of(kinds[name]).rents:
+            text = (
+                f"each task on {name} rents its own machine, and pays for its boot and setup; "
+                "with reuse = true, tasks take turns on the machines"
+            )
+            each.document.notice((*path, "provider", number), text)
 
 
 def _outline(file: str, table: GroupTable, provider: ProviderEntry) -> RunNodeGroupSpec:
