@@ -8,6 +8,8 @@ queue      a simulated job's start after 3 h in a queue while its other entries 
 failover   simulated sweeps whose tasks fit only some providers, without `failover` and with it
 service    a simulated fortnight of 8 workers on a lab, spot and on-demand machines, with outages:
            its cost against ideal placement, and the share of the time that the workers are up
+reuse      200 simulated tasks of 5 minutes on 4 free slots and 8 rentals that take 6 minutes to
+           boot and set up, without `reuse` and with it
 
 The exit code is 1 if an aim is missed.
 """
@@ -32,6 +34,7 @@ from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.executors.providers.ssh.placement import PAUSE_S
 from cluster_reconciler.messages.group import ListedProvider
 from tests.kits.decider import listed_services
+from tests.kits.decider.listed_pools import Pools, reusing
 from tests.kits.decider.several_providers import entry
 from tests.kits.decider.unfit_providers import HOUR, SCENES, minutes_to_start
 from tests.kits.ssh.hosts import Lab
@@ -304,11 +307,33 @@ def service(turns):
     return ratio <= COST_AIM and up_share >= UP_AIM
 
 
+def _rented_sweep(*, reuses):
+    """Return the rentals, their hours and the minutes of the sweep, without checks of invariants."""
+    group = reusing(200, entry("desk", 4), entry("spot", 8), reuse=reuses)
+    world = Pools(group, work=300, boot=120, setup=240)
+    world.check = lambda: None
+    world.cluster._driver._guard = None
+    world.cluster._driver.planning._always = False
+    assert world.finish(within=86_400).total() == 200
+    assert not world.live
+    return world.rentals, world.at["spot"].cost, world.seconds / 60
+
+
+def reuse(_turns):
+    """Return the larger of the rentals and the minutes, each as a share of its aim."""
+    for reuses in (False, True):
+        rentals, hours, minutes = _rented_sweep(reuses=reuses)
+        how = "with" if reuses else "without"
+        print(f"  {how} reuse: {rentals} rentals, {hours:.1f} rented hours, {minutes:.1f} minutes")
+    return max(rentals / 8, minutes / 92)
+
+
 PARTS = {
     "simulated": (simulated, 1.05),
     "real": (real, 1.15),
     "planning": (planning, 1.5),
     "queue": (queue, 1.02),
+    "reuse": (reuse, 1.0),
 }
 
 

@@ -6,8 +6,11 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.reports.provider_lists import entry_text
+from cluster_reconciler.actors.runtime.monitors.notices import ProviderNotices
 from cluster_reconciler.actors.store.file import version_of
 from cluster_reconciler.decider.lives.spares import HOLD_MAX
+from cluster_reconciler.executors.provider import Wait
+from cluster_reconciler.messages import ShapeError
 from cluster_reconciler.messages.money import Budget
 from tests.kits.decider.listed_pools import Pools, machines_at, reusing
 from tests.kits.decider.lives_kit import job
@@ -38,7 +41,7 @@ def test_tasks_take_turns_on_an_entrys_machines_which_end_with_the_sweep():
     world.run(60)
     assert world.machines("spot") == ["g.pool@spot-0", "g.pool@spot-1"]
 
-    assert world.finish() == {"desk": 4, "spot": 4}
+    assert world.finish() == {"desk": 3, "spot": 5}
     assert (world.rentals, world.setups("spot"), world.live) == (2, ["install"] * 2, set())
 
 
@@ -60,12 +63,15 @@ def test_an_entry_with_only_the_jobs_parallel_is_asked_until_it_is_full():
 
 
 def test_tasks_leave_a_sold_out_entry_whose_line_has_the_providers_reason():
-    world = Pools(reusing(4, SPOT, entry("demand", 2, wait=60)), spot=0)
+    world = Pools(reusing(4, SPOT, entry("demand", 2, wait=60)))
+    world.at["spot"].script.create().refuse("sold out", times=None)
+    notices = ProviderNotices(world.cluster.clock, lambda *_: None, lambda _: None)
 
-    world.run(30)
+    world.run(20)
     assert world.entry("spot").state == "full"
-    assert "all slots are taken" in entry_text(world.entry("spot"))
-    assert world.entry("spot").requests == ("g.pool@spot-0", "g.pool@spot-1")
+    assert entry_text(world.entry("spot")).endswith("last error: sold out")
+    notices.waits(world.identity("g.pool@spot-0"), Wait("an offer"))
+    assert entry_text(notices.added_to(world.status()).entries[0]) == "full: g-0 waits for an offer"
     assert world.status("g-0").waits_for == "a machine of g.pool@spot"
 
     assert world.finish() == {"demand": 4}
@@ -98,11 +104,8 @@ def test_a_free_machine_ends_at_once_if_no_task_can_come():
 
     world.run(30)
 
-    assert (world.on("desk"), world.done, world.machines("spot")) == (
-        ["g-0"],
-        [("g-1", "spot")],
-        [],
-    )
+    assert (world.on("desk"), world.done) == (["g-0"], [("g-1", "spot")])
+    assert world.machines("spot") == []
 
 
 def test_a_free_machine_ends_while_earlier_entries_fill_the_jobs_parallel():
@@ -117,11 +120,12 @@ def test_a_free_machine_ends_while_earlier_entries_fill_the_jobs_parallel():
 
 
 def test_a_free_machine_waits_only_so_long_for_a_task_that_does_not_move():
-    world = Pools(reusing(4, entry("batch", 1), entry("spot", 1), retries=0))
-    world.bad_commands = {"spot"}
-    world.run_until(lambda: world.entry("spot").billing and world.states["g-3"] == "failed", 200)
+    world = Pools(reusing(4, entry("batch", 1), entry("spot", 1), retries=0), setup=40)
+    world.bad_commands = {"spot"}  # So no task leaves a queue for it.
+    world.run(HOLD_MAX.total_seconds())
+    assert (world.on("spot"), world.machines("spot")) == ([], ["g.pool@spot-0"])
 
-    world.run(HOLD_MAX.total_seconds() + 1)
+    world.run(60)
 
     assert (world.machines("spot"), world.machines("batch")) == ([], ["g.pool@batch-0"])
 
@@ -189,10 +193,8 @@ def test_restarting_the_jobs_pool_repeats_the_setup_at_every_entry():
 
 @pytest.mark.parametrize(("parallel", "rentals"), [(2, 2), (5, 3)])
 def test_an_entry_fails_when_its_setup_has_failed_on_three_machines_or_all(parallel, rentals):
-    world = Pools(reusing(5, DESK, entry("spot", parallel), parallel=parallel, retries=0))
+    world = Pools(reusing(5, entry("desk", 4), entry("spot", parallel), retries=0))
     world.bad_setups = {"spot"}
-    if parallel == 5:  # Only one task at a time is left for that entry.
-        world.change(reusing(5, entry("desk", 4), entry("spot", 5), retries=0))
 
     assert world.finish() == {"desk": 5}
 
@@ -211,6 +213,18 @@ def test_hosts_resume_lets_an_entry_set_machines_up_again():
     world.order("resume", "spot")
 
     assert world.finish()["spot"] == 4
+
+
+def test_three_failed_setups_do_not_fail_an_entry_where_a_task_has_succeeded():
+    world = Pools(reusing(2, entry("spot", 4), entry("desk", 1, wait=3000), retries=0))
+    world.finish()
+    world.bad_setups = {"spot"}
+
+    world.change(reusing(5, entry("spot", 4), entry("desk", 1, wait=3000), retries=0))
+    world.run_until(lambda: world.rentals == 5 and len(world.setups("spot")) == 5, 100)
+    world.bad_setups = set()
+
+    assert world.finish() == {"spot": 5}
 
 
 def test_tasks_are_skipped_only_when_no_entry_is_left_and_restart_failed_tries_again():
@@ -254,7 +268,7 @@ def test_a_task_that_fails_over_does_not_wait_for_a_pool_that_has_failed():
 
 
 def test_a_spent_budget_ends_the_rentals_and_free_machines_finish_the_sweep():
-    world = Pools(reusing(7, entry("lab", 1), SPOT), budget=Budget(total=0.3), work=200)
+    world = Pools(reusing(7, entry("lab", 1), SPOT), budget=Budget(total=0.3), work=400)
 
     assert world.finish().total() == 7
 
@@ -331,7 +345,7 @@ def test_no_restart_refuses_a_new_setup_for_a_machine_that_is_in_use():
     world = Pools(reusing(3, DESK, SPOT))
     world.run(50)
 
-    with pytest.raises(Exception, match="the machines that its group reuses would change"):
+    with pytest.raises(ShapeError, match="the machines that its group reuses would change"):
         world.change(reusing(3, DESK, SPOT, setup="other"), restart=False)
 
 

@@ -74,3 +74,29 @@ def test_a_takeover_or_resume_with_the_total_spent_rents_nothing(user, shop):
     write(shop, count=2, wait="0s", total=50)
     assert "may rent 2 machines" in shop.asked("apply", "n")[1]
     assert shop.orders == orders
+
+
+def test_a_sweep_reuses_its_rental_also_for_the_next_up(user, shop):
+    # given a sweep whose one rental has done several tasks, and is kept
+    setups = shop.folder / "setups"
+    keys = f'reuse = true\nidle_timeout = "10m"\nsetup = "echo >>{setups}"\nrestart = "never"'
+    shop.write(f'{keys}\ncommand = "true"', count=3, budget="total = 9")
+    file = user.folder / "cluster.toml"
+    entries = '[{ name = "shop", parallel = 1 }, { name = "process", wait = "1h" }]'
+    file.write_text(file.read_text().replace('provider = "shop"', f"provider = {entries}"))
+    user("up --yes")
+    assert (shop.orders, shop.machines, setups.read_text()) == (1, 1, "\n")
+    assert "still pays for the machines of w.pool@shop-0" in user("status")
+
+    # when it runs again, then nothing more is rented or set up
+    file.write_text(file.read_text().replace('command = "true"', 'command = "echo again"'))
+    assert "the setup of w on shop is not repeated" in user("up --yes")
+    assert "again" in user("logs w-2")
+    assert (shop.orders, setups.read_text()) == (1, "\n")
+
+    # until the pool is named too
+    user("restart w w.pool")
+    user("wait")
+    assert (shop.orders, setups.read_text()) == (1, "\n\n")
+    user("down")
+    assert shop.machines == 0

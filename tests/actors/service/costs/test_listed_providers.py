@@ -107,6 +107,45 @@ def test_sums_count_only_the_dearest_machines_that_the_job_can_use(group, machin
     assert json.loads(run_verb("offers", "--json").out)["per_hour"] == per_hour
 
 
+REUSE = 'count = 9\nreuse = true\nidle_timeout = "5m"'
+
+
+def pool_machine(loaded, index, price):
+    return Known(loaded.shape.specs_of(loaded.shape.groups[0].pools[0])[index], price, False)
+
+
+def test_with_reuse_the_quote_counts_idle_machines_beyond_the_jobs_parallel():
+    quote = start(sweep(CHEAP.replace('"20m"', "0"), DEAR, group=f"{REUSE}\nparallel = 2"))
+
+    assert (quote.machines, quote.per_hour) == (4, 4.9)
+    assert "    pays for idle machines for 5m" in quote.lines
+    assert json.loads(run_verb("offers", "--json").out)["per_hour"] == 4.9
+
+
+def test_a_change_counts_a_pools_machine_once_and_at_its_price():
+    old = sweep(FREE, CHEAP, group=REUSE)
+    new = sweep(FREE, CHEAP.replace("= 2", "= 3"), group=REUSE)
+    known = pool_machine(old, 0, 0.3), task(old, 1, "cheap")
+
+    quote = change(old, new, *known)
+
+    assert change(old, old, *known) is None
+    assert (quote.machines, quote.per_hour) == (2, 1.2)
+    assert quote.lines[1] == "  w on cheap: 1 machine rented already, for $0.30 per hour"
+
+
+def test_a_change_counts_the_pool_machines_that_finish_at_a_removed_entry():
+    old = sweep(FREE, CHEAP, group=REUSE)
+
+    quote = change(old, sweep(FREE, DEAR, group=REUSE), pool_machine(old, 0, 0.3))
+
+    assert (quote.machines, quote.per_hour) == (2, 4.3)
+
+
+def test_adding_reuse_asks_again():
+    assert change(sweep(FREE, CHEAP), sweep(FREE, CHEAP, group=REUSE)).machines == 2
+
+
 @pytest.mark.parametrize(
     ("entry", "mood", "bound"), [(cheap_up_to(0.1), "", 0.2), (CHEAP, "hangs", None)]
 )

@@ -22,6 +22,7 @@ from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.executors.providers.process import ProcessProvider
 from cluster_reconciler.executors.providers.slurm import SlurmProvider
 from cluster_reconciler.messages import ShapeError
+from tests.kits.trace.trace_kit import run_verb
 
 TABLES = """
 [providers]
@@ -148,7 +149,7 @@ REFUSED = {
     "lab comes first": (6, text_of('[{ name = "lab", wait = 1 }, "process"]')),
     "a job has no stay": (6, text_of('["lab", { name = "process", stay = "1h" }]')),
     "a gang cannot": (5, text_of(FOUR, "together = true", job='restart = "never"')),
-    "remove reuse": (5, text_of(FOUR, "reuse = true")),
+    "lab needs a limit on the machines": (8, text_of(FOUR, "reuse = true")),
     "an open matrix": (5, text_of(FOUR, "open_matrix = true", job='restart = "never"')),
     "write copy in its place": (5, text_of(FOUR, 'workdir = "."')),
     "cannot have a workdir": (6, text_of(ON_X, tables='x = { kind = "process", workdir = "." }')),
@@ -227,9 +228,52 @@ def test_up_takes_the_tables_of_all_listed_providers_from_the_project():
     assert loaded.finishes_jobs
 
 
+def notices_of(found):
+    return [caution.text for caution in found.cautions if "reuse" in caution.text]
+
+
+@pytest.mark.parametrize("is_in_python", [False, True])
+def test_with_reuse_each_entry_has_a_pool_unless_its_kind_ignores_that(is_in_python):
+    keys = 'reuse = true\nparallel = 6\nidle_timeout = "5m"'
+    found = loading(text_of(keys=keys, job='count = 12\nrestart = "never"'))
+    shape = found.loaded.shape
+    if is_in_python:
+        shape = through_up(shape, tomllib.loads(TABLES)["providers"]).shape
+
+    [group] = shape.groups
+    counts = {pool.group_id: pool.count for pool in group.pools}
+    assert counts == {"t.pool@lab": 6, "t.pool@spot": 6, "t.pool@demand": 4}
+    assert {pool.idle_timeout for pool in group.pools} == {timedelta(minutes=5)}
+    assert (notices_of(found), version_of(Stored(shape))) == ([], 9)
+
+
+def test_a_group_in_python_has_a_pool_at_each_entry():
+    group = job("process", {"name": "b", "parallel": 2}, count=5, reuse=True, idle_timeout=60)
+
+    assert [(pool.group_id, pool.count) for pool in group.pools] == [("t.pool@b", 2)]
+
+
+@pytest.mark.parametrize(
+    ("keys", "count"),
+    [('setup = "make"', 2), ("", 0), ('setup = "make $lr"', 0)],
+    ids=["setup", "no setup", "a setup for each task"],
+)
+def test_a_paid_entry_gets_a_notice_if_reuse_would_save_setups(keys, count):
+    found = loading(text_of(keys=keys))
+
+    assert len(notices_of(found)) == count
+    assert run_verb("validate", "--strict", "shape.toml").code == 0
+
+
+def test_reuse_gets_a_notice_if_every_listed_kind_ignores_it():
+    found = loading(text_of(ON_X, "reuse = true", tables='x = { kind = "process" }'))
+
+    assert "reuse has no effect" in notices_of(found)[0]
+
+
 def test_group_and_the_executor_refuse_what_cannot_have_a_list():
-    with pytest.raises(ShapeFileError, match="remove reuse"):
-        job("a", "b", reuse=True)
+    with pytest.raises(ShapeFileError, match="a gang cannot"):
+        job("a", "b", together=True)
     with pytest.raises(TypeError, match="calls run on one provider"):
         ClusterExecutor(provider=["a", "b"])
 
