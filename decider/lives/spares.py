@@ -67,9 +67,10 @@ def _may_move(task: ManagedNode) -> bool:
 def _end_of_hold(machine: ManagedNode) -> datetime:
     """Return until when a free machine may stay.  Its boot and its setup have their own limits."""
     life = life_of(machine)
-    idle_since = life.idle_since or (life.end and life.end.at)
-    if idle_since is None or needs_setup(machine, life):
+    if needs_setup(machine, life):
         return END_OF_TIME
+    set_up_at = life.end.at if life.end else None
+    idle_since = max(filter(None, (machine.started_at, set_up_at, life.idle_since)))
     return later(idle_since, HOLD_MAX)
 
 

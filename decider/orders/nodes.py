@@ -217,7 +217,7 @@ def _is_known(name: str, desired: ExpandedShape) -> bool:
 
 def _means_all_pools(name: str, desired: ExpandedShape) -> bool:
     """Return whether the name is JOB.pool, which stands for the pools at all entries of a list."""
-    return name in map(pool_of, desired.listed_pools.values())
+    return any(name == pool_of(job) for job in desired.listed_pools.values())
 
 
 def _with_order(

@@ -51,6 +51,7 @@ def wait_on_through_a_break(put):
 
 def read_the_list_backwards(put):
     spoil(put, backlog.Survey, "that_are", lambda found: found[::-1])
+    spoil(put, backlog.Survey, "with_places", lambda found: found[::-1])
 
 
 def move_no_task(put):

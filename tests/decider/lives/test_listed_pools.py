@@ -8,11 +8,14 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.reports.provider_lists import entry_text
 from cluster_reconciler.actors.runtime.monitors.notices import ProviderNotices
 from cluster_reconciler.actors.store.file import version_of
+from cluster_reconciler.actors.trace.reader import read_trace
+from cluster_reconciler.actors.trace.replay import Replay
+from cluster_reconciler.actors.trace.writer import TraceWriter
 from cluster_reconciler.decider.lives.spares import HOLD_MAX
 from cluster_reconciler.executors.provider import Wait
 from cluster_reconciler.messages import ShapeError
 from cluster_reconciler.messages.money import Budget
-from tests.kits.decider.listed_pools import Pools, machines_at, reusing
+from tests.kits.decider.listed_pools import RETRY, Pools, machines_at, reusing
 from tests.kits.decider.lives_kit import job
 from tests.kits.decider.several_providers import entry
 
@@ -247,6 +250,19 @@ def test_machines_that_never_boot_set_their_entry_aside():
     assert (world.rentals, world.entry("spot").state) == (3, "failing")
 
 
+def test_an_entry_that_is_set_aside_keeps_no_free_machine_for_the_queue():
+    world = Pools(reusing(2, DESK, SPOT), work=10**5)
+    world.run(20)
+    world.at["spot"].endpoint_delay = timedelta(days=1)
+    world.change(reusing(4, DESK, SPOT))
+    world.run_until(lambda: world.entry("spot").state == "failing", 3000)
+
+    world.order("cancel", "g-1")
+    world.run(5)
+
+    assert world.machines("spot") == []
+
+
 def test_failed_tasks_fail_over_to_one_machine_of_a_pool():
     spot = entry("spot", 1, wait=30, failover=True)
     world = Pools(reusing(3, LAB, spot, retries=1))
@@ -361,6 +377,22 @@ def test_a_pinned_task_keeps_its_command_on_a_pool_with_a_new_setup():
 
     started = [life.session.boot.start_swactor_command for life in world.at["spot"].lives.started]
     assert started == ["other", "run"]
+
+
+def test_the_trace_replays_to_the_same_state(tmp_path):
+    world = Pools(reusing(5, entry("batch", 1), DESK, SPOT))
+    first = world.cluster.desired
+    trace = TraceWriter(tmp_path / "trace", shape=first, policy=RETRY, started_at=world.now)
+    world.cluster._driver.policies.budget.paid.clear()  # The header names no paid provider.
+    world.cluster.record(trace)
+    world.finish()
+    trace.close()
+
+    header, *lines = read_trace(trace.path)
+    replay = Replay(header)
+    list(replay.run(lines))
+
+    assert (replay.difference, replay.state) == (None, world.cluster.state)
 
 
 # -- takeovers ------------------------------------------------------------------------------------

@@ -3,8 +3,13 @@
 from msgspec.structs import replace
 
 from cluster_reconciler.decider import Insert, ReconcilePlan, Restart
+from cluster_reconciler.decider.invariants.pools import check_assignments
 from cluster_reconciler.decider.invariants.provider_lists import check_move, check_placements
 from cluster_reconciler.decider.state import Availability, EntryState
+from cluster_reconciler.decider.steps import dispatch
+from cluster_reconciler.messages import CreateLease
+from cluster_reconciler.messages.pools import Place
+from tests.kits.decider.listed_pools import Pools, reusing
 from tests.kits.decider.several_providers import Several, entry, sweep
 
 
@@ -38,7 +43,31 @@ def move(may_run=False, **changes):
     check_move("g-0", old, replace(old, life=replace(old.life, leaves=True, **changes)))
 
 
+def with_pools(action):
+    """Checks one action in a world where g-1 waits for the setup of lab's only machine."""
+    world = Pools(reusing(2, entry("desk", 1), entry("lab", 1), entry("spot", 1)))
+    world.run(1)
+    return world, ReconcilePlan((action(world),), 1)
+
+
+def rent_for_no_task():
+    world, plan = with_pools(lambda w: Insert(9, w.wanted.nodes["g.pool@spot-0"]))
+    check_placements(world.cluster.state, world.wanted, world.now, plan)
+
+
+def place_at_another_provider():
+    def action(world):
+        task = world.node("g-1")
+        place = Place("g-0", world.node("g-0").attempt, "lease")
+        return dispatch(task, CreateLease(task.record.desired, place=place)).action
+
+    world, plan = with_pools(action)
+    check_assignments(world.cluster.state, plan)
+
+
 BROKEN_LISTS = [
+    ("and 0 tasks wait there", rent_for_no_task),
+    ("is elsewhere", place_at_another_provider),
     ("is at two providers", lambda: start("desk", "g-1")),
     ("lacks the listed settings", lambda: start("grid")),
     ("asks lab before", lambda: start("lab", desk="open")),
