@@ -26,8 +26,8 @@ from cluster_reconciler.executors.listings import is_incidental
 from cluster_reconciler.executors.patterns import lazy_pattern
 from cluster_reconciler.executors.providers.process.sessions import INHERITED, NEVER_INHERITED
 from cluster_reconciler.executors.redaction import handed_over
-from cluster_reconciler.messages import ClusterShape, LogicalNodeId, RunNodeGroupSpec
-from cluster_reconciler.messages.ids import pool_of
+from cluster_reconciler.messages import ClusterShape, LogicalNodeId
+from cluster_reconciler.messages.ids import ENTRY_POOL
 from cluster_reconciler.messages.pools import is_pool, served_by
 from cluster_reconciler.messages.spec_changes import COPY
 
@@ -135,7 +135,7 @@ def run_again(desired: DesiredShape, new: LoadedShape, request: Again) -> tuple[
             if job.setup != "true":
                 kept = f"it does not use {listed(edited)}" if edited else "no file was edited"
                 decision = f"is repeated: {why}" if why else f"is not repeated: {kept}"
-                lines[f"the setup of {_job_of(group)} {decision}"] = None
+                lines[f"the setup of {_job_of(group.group_id)} {decision}"] = None
 
     update = partial(
         cluster.internals.run_again,
@@ -149,10 +149,10 @@ def run_again(desired: DesiredShape, new: LoadedShape, request: Again) -> tuple[
     return (*lines,)
 
 
-def _job_of(pool: RunNodeGroupSpec) -> str:
+def _job_of(pool: str) -> str:
     """Return the name of the pool's job, with the provider if the job lists several."""
-    job = served_by(pool.group_id)
-    return job if pool.group_id == pool_of(job) else f"{job} on {pool.provider}"
+    job, _, provider = pool.partition(ENTRY_POOL)
+    return f"{job} on {provider}" if provider else served_by(pool)
 
 
 def _newer(paths: Iterable[str], since: datetime | None) -> Iterator[str]:
