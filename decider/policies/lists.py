@@ -300,13 +300,23 @@ class ListPolicy:
         if desired.lives[name].boot.is_job:
             return _JobStep(moves.with_looks(backlog, {}), nodes, moments)
         departures = Departures(survey, name, groups, situation)
-        backlog = replace(backlog, stay_ends=departures.stay_ends)
-        repairs = [*stalled_repairs(name, situation)]
-        given_up = [NodeRevision(replace(n, under_repair=False)) for n, at in repairs if at <= now]
-        # These could name the same node.  A departure brings another cycle, which finds the rest.
-        nodes = nodes or departures.leaving() or given_up
-        moments += (*departures.moments(), *(at for _, at in repairs))
-        return _JobStep(moves.with_looks(backlog, departures.watched()), nodes, moments)
+        backlog = moves.with_looks(backlog, departures.watched())
+        return _for_service(_JobStep(backlog, nodes, moments), departures, name, situation)
+
+
+def _for_service(
+    step: _JobStep, departures: Departures, name: NodeGroupId, situation: Situation
+) -> _JobStep:
+    """Add the nodes that leave their entry, and the repairs that give up their turn."""
+    moments = [*step.moments, *departures.moments()]
+    given_up = []
+    for node, at in stalled_repairs(name, situation):
+        moments.append(at)
+        if at <= situation.now:
+            given_up.append(NodeRevision(replace(node, under_repair=False)))
+    # These could name the same node.  A departure brings another cycle, which finds the rest.
+    nodes = step.nodes or departures.leaving() or given_up
+    return _JobStep(replace(step.backlog, stay_ends=departures.stay_ends), nodes, moments)
 
 
 def see_room(situation: Situation, look: RoomSeen) -> Revision:
