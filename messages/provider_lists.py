@@ -213,7 +213,7 @@ def _why_needs_parallel(
         return "is a scheduler, whose queue takes any number of tasks"
     if facts.may_rent:
         return "could rent a machine for every task"
-    ignores_reuse = facts.supply is Supply.GPUS
+    ignores_reuse = facts.supply is Supply.GPUS or not group.boot.is_job
     if group.on(entry.provider).pool and not (group.parallel or ignores_reuse):
         return "needs a limit on the machines that it reuses"
     is_never_full = facts.supply is Supply.GPUS and not entry.shape.options.get("gpu")

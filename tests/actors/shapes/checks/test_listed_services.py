@@ -66,6 +66,7 @@ def test_a_paid_later_entry_without_stay_gets_a_notice():
 
 
 REFUSED = {
+    "never leaves its machine": (5, {"keys": "reuse = true"}),
     "per_hour = 6": (9, {"top": ""}),
     "no earlier entry": (6, {"provider": '[{ name = "lab", stay = "1h" }]'}),
     "above 0": (9, {"provider": THREE.replace('"4h"', "0")}),
