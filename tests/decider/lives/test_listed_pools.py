@@ -210,7 +210,7 @@ def test_hosts_resume_lets_an_entry_set_machines_up_again():
     world = Pools(reusing(6, DESK, SPOT, retries=0))
     world.bad_setups = {"spot"}
     world.run(50)
-    assert world.entry("spot").state == "failing"
+    assert entry_text(world.entry("spot")).startswith("set aside: its machines were unusable")
 
     world.bad_setups = set()
     world.order("resume", "spot")
@@ -421,7 +421,8 @@ def test_without_the_state_file_tasks_finish_where_they_run():
     assert (has_done_each_once(world, 5), world.live) == (True, set())
 
 
-def test_no_task_begins_anywhere_while_a_found_machine_may_run_it():
+@pytest.mark.parametrize("later", [SPOT, entry("lab", 1)], ids=["same list", "entry removed"])
+def test_no_task_begins_anywhere_while_a_found_machine_may_run_it(later):
     world = Pools(reusing(1, "desk", SPOT), desk=0)
     world.run(50)
     world.at["desk"].slots = 1
@@ -429,7 +430,7 @@ def test_no_task_begins_anywhere_while_a_found_machine_may_run_it():
     world.at["spot"].script.destroy().fail("try again")
     world.excused |= world.live
 
-    world.take_over(has_file=False)
+    world.take_over(has_file=False, edited=world.edited(reusing(1, "desk", later)))
     assert (world.machines("spot"), world.on("desk")) == (["g.pool@spot-0"], [])
 
     world.run(30)
