@@ -13,6 +13,7 @@ from cluster_reconciler.messages import (
     RunNodeGroupSpec,
 )
 from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.ids import ENTRY_POOL
 
 Cordon = Literal["drained", "gone"]
 """A status that the user gives a host to keep new nodes off it.
@@ -138,9 +139,10 @@ class Demand(Protocol):
 
 
 def lists_providers(demand: Demand, node: LogicalNodeId) -> bool:
-    """Return whether the node's job lists several providers."""
-    name = group_of(node)
-    return sum(group.group_id == name for group in demand.groups()) > 1
+    """Return whether the node's job, or the job that its pool serves, lists several providers."""
+    job = group_of(node).partition(ENTRY_POOL)[0]
+    jobs = [group.group_id.partition(ENTRY_POOL)[0] for group in demand.groups()]
+    return jobs.count(job) > 1
 
 
 @runtime_checkable

@@ -9,6 +9,7 @@ from cluster_reconciler.actors.runtime.monitors.images import GroupAt, Images
 from cluster_reconciler.actors.system.clock import SystemClock
 from cluster_reconciler.decider import ClusterState, expand_shape
 from cluster_reconciler.decider.transitions import fresh_node
+from cluster_reconciler.executors.fleet import lists_providers
 from cluster_reconciler.executors.named_inputs import left_out_of
 from cluster_reconciler.messages import BootSpec, ClusterShape, Lifecycle, RunNodeGroupSpec
 from cluster_reconciler.messages.group import ListedProvider
@@ -30,6 +31,19 @@ def test_a_task_needs_a_slot_only_where_it_has_an_attempt():
     needed = [(node, at) for node in desired.nodes for at in "ab" if demand.needs_slot(node, at)]
 
     assert needed == [("t-0", "b")]
+
+
+def test_a_provider_knows_that_a_pools_job_has_other_providers():
+    shared = replace(JOB, lifecycle=replace(JOB.lifecycle, reuse=True))
+    alone = replace(ALONE, boot=shared, parallel=1)
+    entries = ListedProvider("a", ALONE.shape, shared), ListedProvider("b", ALONE.shape, JOB)
+    listed = replace(alone, group_id="u", providers=entries)
+    desired = expand_shape(ClusterShape(7, groups=[alone, listed]))
+    demand = RunDemand(SystemClock(), lambda: desired, lambda: ClusterState(nodes={}))
+
+    answers = [lists_providers(demand, node) for node in ("t.pool-0", "u.pool@a-0", "u-1")]
+
+    assert answers == [False, True, True]
 
 
 def test_each_provider_keeps_its_own_image_also_when_a_job_gets_a_list():
