@@ -56,7 +56,7 @@ class WaitKind(StrEnum):
     LOGIN_BUILD = auto()
     """The node's job is not submitted until the login node has built an environment."""
     PROVIDER = auto()
-    """The task waits until one of the providers that its job lists is open and has room."""
+    """The node waits until one of the providers that its group lists is open and has room."""
 
 
 AT_SCHEDULER = frozenset({WaitKind.QUEUE, WaitKind.SCHEDULER})
@@ -106,4 +106,4 @@ class Step(StrEnum):
     NAME_COLLISION = auto()
     """Another owner has machines of a run with the same name.  `down` does not remove them."""
     MOVED = auto()
-    """A waiting task leaves a full provider for another in its job's list.  This uses no try."""
+    """A node leaves its provider for another in its group's list.  This uses no try."""

@@ -76,6 +76,8 @@ class EntryStatus(Struct, frozen=True, gc=False):
     """Whether a failing entry still gets a single task after each pause."""
     no_move: NoMove | None = None
     is_service: bool = False
+    is_unusable: bool = False
+    """Whether a failing entry's machines have failed, or their setup, and not the command."""
     stay_left: timedelta | None = None
     """The time until a node may leave for an earlier entry.  It is zero once the `stay` is over."""
     requests: tuple[LogicalNodeId, ...] = ()
@@ -104,7 +106,8 @@ def entry_statuses(
             pool = _unused_nodes(desired.pool_at(name, entry.provider), held, state, desired)
             billing = billed.intersection(waiting)
             billing.update(node.record.logical_node_id for node in pool if node.bill)
-            until = backlog.records.get(entry.provider, TrackRecord()).set_aside_until
+            record = backlog.records.get(entry.provider, TrackRecord())
+            until = record.set_aside_until
             yield EntryStatus(
                 group=name,
                 provider=entry.provider,
@@ -121,6 +124,7 @@ def entry_statuses(
                 is_pausing=until is not None and until < END_OF_TIME,
                 no_move=backlog.no_moves.get(entry.provider),
                 is_service=not entry.boot.is_job,
+                is_unusable=record.is_unusable or not entry.boot.is_job,
                 stay_left=_stay_left(entry, backlog, now),
                 requests=tuple(n.record.logical_node_id for n in pool if not life_of(n).set_up),
             )
@@ -272,7 +276,7 @@ def _state_text(entry: EntryStatus) -> str:
             return f"full: a {noun} got no machine there, so it is not asked for {when}{error}"
         case Availability.FAILING:
             way_out = f"{_resume(entry)} lets it back in"
-            cause = "its machines were unusable" if entry.is_service else "tasks have failed on it"
+            cause = "its machines were unusable" if entry.is_unusable else "tasks have failed on it"
             return f"set aside: {cause}{_next_chance(entry)}; {way_out}{error}"
         case Availability.BUDGET_SPENT:
             return "set aside: the budget is spent; raise budget.total and `apply`"

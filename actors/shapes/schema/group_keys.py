@@ -85,7 +85,7 @@ class GroupKeys(TypedDict, total=False):
     provider: Annotated[
         str | Sequence[str | _Table],
         Key(
-            "A name from [providers], or a kind.  A job may list several, in order of preference.  "
+            "A name from [providers], or a kind.  Or a list of them, in order of preference.  "
             f"Default: `--provider`, or else {DEFAULT}."
         ),
     ]
