@@ -9,7 +9,8 @@ Only a request shows for certain whether a provider has a machine.  So an entry 
 is asked for one at a time, and later entries wait for its answer.  The task that it refuses stays
 there and keeps asking, until the rules of `moves.py` take it away.
 
-A service's nodes queue like tasks.  `policies/services.py` has what they need besides.
+A service's nodes queue like tasks.  `policies/services.py` has what they need besides.  One that
+has crashed is `assigned` its own entry even if that is full, since the free place is its own.
 With `reuse`, a free machine takes a task even if its entry is closed or rests.
 
 The work grows with the tasks that have an attempt or get one, so a long queue costs nothing.
@@ -26,6 +27,7 @@ from cluster_reconciler.decider.lives.entries import (
     count_queued,
     entries_now,
     is_in_scheduler_queue,
+    returning_nodes,
     served_wait,
 )
 from cluster_reconciler.decider.lives.groups import Condition, Groups
@@ -129,14 +131,17 @@ class Survey:
         self._desired = desired
         self._failovers = failovers
         self._queued = count_queued(name, groups, observed, desired)
-        self._fresh = max(0, self._queued - sum(map(len, failovers.values())))
+        self._is_service = not desired.lives[name].boot.is_job
+        for entry in self.entries if self._is_service and self._queued else ():
+            entry.returning = returning_nodes(entry, name, old.records, observed, desired)
+        bound = *failovers.values(), *(entry.returning for entry in self.entries)
+        self._fresh = max(0, self._queued - sum(map(len, bound)))
         """How many of the queued tasks may go to any entry."""
         self._free_slots = self._count_free_slots()
         waiting = (task.record.logical_node_id for entry in self.entries for task in entry.waiting)
         some_task_waits = self._queued or any(task in desired.nodes for task in waiting)
         self._since = (self.old.since or now) if some_task_waits else None
-        self._is_service = not desired.lives[name].boot.is_job
-        if self._is_service and (served := served_wait(name, observed, desired)) is not None:
+        if self._is_service and (served := self._served_wait(observed)) is not None:
             self._since = min(old.since or now, now - served)
         self.visits = self._open_visits() if some_task_waits and old.visits else {}
         self._idle_since = (self.old.idle_since or now) if self._is_idle() else None
@@ -145,6 +150,12 @@ class Survey:
         """Each entry's state for a task that is bound for it, and so ignores `_set_aside`."""
         self._set_aside = self._find_set_aside()
         """The entries that get no fresh task because of failures, and until when."""
+
+    def _served_wait(self, observed: ClusterState) -> timedelta | None:
+        waits = [entry.wait for entry in self.entries if entry.returning]
+        if (served := served_wait(self._name, observed, self._desired)) is not None:
+            waits.append(served)
+        return max(waits, default=None)
 
     def _count_free_slots(self) -> int | None:
         limit = self._desired.lives[self._name].parallel
@@ -235,7 +246,8 @@ class Survey:
             return None
         opens_at = later(self._since, entry.wait)
         taken_over_at = self.old.taken_over_at
-        if taken_over_at is None or entry.asking:  # Closing it would dismiss those tasks.
+        # Closing it would dismiss the tasks that ask there.
+        if taken_over_at is None or entry.asking or entry.returning:
             return opens_at
         # Tasks may have ended unseen, so the earlier entries get time to show that they have room.
         return max(opens_at, later(taken_over_at, min(entry.wait, ANSWER_TIME)))
@@ -332,10 +344,10 @@ class Survey:
         full = self.that_are(Availability.FULL)
         queues = [entry for entry in full if all(map(is_in_scheduler_queue, entry.asking))]
         opened = self.with_places()
+        assigned = {name: entry.provider for entry in self.entries for name in entry.returning}
         if not (opened or queues):
-            return {}, ()
+            return assigned, ()
         places = _Places(self, opened, queues)
-        assigned: dict[LogicalNodeId, ProviderKind] = {}
         for targets, names in self._bound_tasks():
             for name in names:
                 if name in assigned or not self._may_begin(self._nodes[name]):

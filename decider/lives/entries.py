@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from cluster_reconciler.decider.addresses import address_of
 from cluster_reconciler.decider.folding.failures import is_rental
 from cluster_reconciler.decider.life import CONCLUDED
+from cluster_reconciler.decider.lives.failing_providers import has_own_failure
 from cluster_reconciler.decider.lives.groups import Groups
 from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.retry import later
@@ -21,9 +22,11 @@ from cluster_reconciler.decider.state import (
     InQueue,
     ManagedNode,
     Rest,
+    TrackRecord,
     has_ambiguous_create,
     is_live,
     life_of,
+    lifecycle_of,
 )
 from cluster_reconciler.decider.steps import has_failed, holds_nothing
 from cluster_reconciler.messages import (
@@ -79,6 +82,21 @@ def lacks_machine(task: ManagedNode) -> bool:
         return False
     is_ordered = is_rental(task) or (task.bill is not None and task.bill.is_certain)
     return not is_ordered and life.phase is not CONCLUDED
+
+
+def keeps_place(node: ManagedNode, records: Mapping[ProviderKind, TrackRecord]) -> bool:
+    """Return whether this is a service's node that has crashed, and starts again at its entry.
+
+    Its slot and GPUs are kept for it meanwhile, as on that provider alone.  A node that has crashed
+    on a rental begins at the top instead, where it may find a cheaper place.
+    """
+    life = life_of(node)
+    if is_live(node) or not has_own_failure(life) or life.is_misplaced or life.leaves:
+        return False
+    record = records.get(node.record.desired.provider)
+    if record is None or record.is_paid or record.set_aside_until:
+        return False
+    return not lifecycle_of(node).is_job
 
 
 def is_in_scheduler_queue(task: ManagedNode) -> bool:
@@ -138,6 +156,8 @@ class Entry:
         """The machines of the entry's pool that no task has or awaits.  They may still boot."""
         self.unclaimed_requests: list[ManagedNode] = []
         """The nodes of that pool that ask for a machine, although their task has gone."""
+        self.returning: list[LogicalNodeId] = []
+        """The crashed nodes of a service that have no attempt, and keep their places here."""
         self.rest = rest if rest is not None and rest.machines == self.machines else None
         # An attempt that ends without a machine cannot stay to show that the provider is full.
         for task in self.waiting:
@@ -161,7 +181,7 @@ class Entry:
         """Return how many more tasks may be sent to this provider now."""
         if self.parallel is None:
             return 0 if self.asking else 1
-        return self.parallel - len(self.attempts)
+        return self.parallel - len(self.attempts) - len(self.returning)
 
 
 # -- one job --------------------------------------------------------------------------------------
@@ -205,6 +225,24 @@ def entries_now(
         else:
             entry.spares.append(node)
     return [*entries.values()]
+
+
+def returning_nodes(
+    entry: Entry,
+    name: NodeGroupId,
+    records: Mapping[ProviderKind, TrackRecord],
+    observed: ClusterState,
+    desired: ExpandedShape,
+) -> list[LogicalNodeId]:
+    """Return the service's nodes whose next attempts are at the entry, within its `parallel`."""
+    names = []
+    for node_id in desired.members[name]:
+        node = observed.nodes.get(node_id)
+        if node is None or node.record.stage is not DESTROYED or node_id not in desired.nodes:
+            continue
+        if node.record.desired.provider == entry.provider and keeps_place(node, records):
+            names.append(node_id)
+    return names if entry.parallel is None else names[: max(0, entry.places())]
 
 
 def count_queued(

@@ -6,12 +6,13 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.reports.provider_lists import entry_text
+from cluster_reconciler.actors.runtime.monitors.demand import RunDemand
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.decider import expand_shape
 from cluster_reconciler.decider.lives.pins import repinned
 from cluster_reconciler.messages import Room, ShapeError
 from cluster_reconciler.messages.money import Budget
-from tests.kits.decider.listed_services import HOUR, MINUTE, Workers, entry, workers
+from tests.kits.decider.listed_services import HOUR, MINUTE, RETRY, Workers, entry, workers
 from tests.kits.decider.lives_kit import job
 
 SPOT = entry("spot", 4, wait=5 * MINUTE)
@@ -181,6 +182,108 @@ def test_crashes_move_no_node_to_a_later_entry(restart_on):
 
     assert (world.places, world.rentals) == ({"lab": 3}, 0)
     assert world.entry_status("lab").state == "open"
+
+
+SLOW_RESTARTS = replace(RETRY, initial_delay=timedelta(seconds=20), max_delay=timedelta(seconds=20))
+
+
+def is_kept_for(world, name, provider):
+    demand = RunDemand(world.cluster.clock, lambda: world.wanted, lambda: world.cluster.state)
+    return demand.needs_slot(name, provider)
+
+
+def with_a_crashed_node(*entries, **slots):
+    """Two workers, of which `g-0` has no machine and waits to restart."""
+    world = running(workers(2, *entries, restart_on="new-machine"), retry=SLOW_RESTARTS, **slots)
+    world.end_command("g-0", 1)
+    world.run(1)
+    return world
+
+
+def test_a_crashed_node_keeps_its_place_from_a_new_node():
+    entries = entry("lab", 2), entry("spot", 2)
+    world = with_a_crashed_node(*entries)
+    assert is_kept_for(world, "g-0", "lab")
+
+    world.change(workers(3, *entries, restart_on="new-machine"))
+    until_whole(world)
+
+    assert (world.on("lab"), world.on("spot")) == (["g-0", "g-1"], ["g-2"])
+
+
+def test_a_crashed_node_goes_back_to_an_entry_that_has_refused_another_meanwhile():
+    entries = "lab", entry("spot", 2)
+    world = with_a_crashed_node(*entries)
+    world.at["lab"].slots = 1  # A real provider keeps the other slot for the node.
+    world.change(workers(3, *entries, restart_on="new-machine"))
+    assert world.entry_status("lab").state == "resting"
+
+    world.at["lab"].slots = 2
+    until_whole(world)
+
+    assert (world.on("lab"), world.on("spot")) == (["g-0", "g-1"], ["g-2"])
+
+
+def test_a_crashed_node_goes_back_to_an_entry_at_which_another_waits():
+    entries = "lab", entry("spot", 2, wait=HOUR)
+    world = with_a_crashed_node(*entries)
+    world.at["lab"].slots = 1
+    world.change(workers(3, *entries, restart_on="new-machine"))
+    assert world.entry_status("lab").state == "full"
+
+    world.at["lab"].slots = 2
+    world.run(30)
+
+    assert world.on("lab") == ["g-0", "g-1"]
+
+
+def test_a_crashed_node_keeps_no_place_beyond_a_lowered_parallel():
+    world = with_a_crashed_node(entry("lab", 2), entry("spot", 2))
+
+    world.change(workers(2, entry("lab", 1), entry("spot", 2), restart_on="new-machine"))
+    until_whole(world)
+
+    assert (world.on("lab"), world.on("spot")) == (["g-1"], ["g-0"])
+
+
+def test_an_edit_restarts_a_crashed_node_at_once_and_in_its_place():
+    entries = entry("lab", 2), entry("spot", 2)
+    world = with_a_crashed_node(*entries)
+
+    world.change(workers(2, *entries, restart_on="new-machine", command="mended"))
+    world.run(5)
+
+    assert ("g-0" in world.on("lab"), world.rentals) == (True, 0)
+
+
+def test_a_crashed_node_keeps_its_place_through_a_takeover():
+    world = with_a_crashed_node(entry("spot", 2), entry("lab", 2, wait=MINUTE), spot=0)
+
+    world.take_over()
+    world.run(20)
+
+    assert world.places == {"lab": 2}
+
+
+def test_a_crashed_node_moves_on_if_its_place_is_gone_all_the_same():
+    world = running(workers(1, "lab", entry("spot", 1), restart_on="new-machine"))
+    world.at["lab"].slots = 0
+
+    world.end_command("g-0", 1)
+    until_whole(world)
+
+    assert world.places == {"spot": 1}
+    assert not is_kept_for(world, "g-0", "lab")
+
+
+def test_a_node_that_crashes_on_a_rental_begins_at_the_top():
+    world = running(workers(1, entry("lab", 1), entry("spot", 1), restart_on="new-machine"), lab=0)
+    world.at["lab"].slots = 1
+
+    world.end_command("g-0", 1)
+    until_whole(world)
+
+    assert (world.places, world.rentals) == ({"lab": 1}, 1)
 
 
 def never_boots(world):

@@ -54,14 +54,14 @@ def workers(count, *entries, **keys):
 class Workers(World):
     """Nothing happens before the first `run`.  `slots` gives the size of each limited provider."""
 
-    def __init__(self, *groups, budget=None, boot_s=0, membership="nodes", **slots):
+    def __init__(self, *groups, budget=None, boot_s=0, membership="nodes", retry=RETRY, **slots):
         def providers(now):
             clouds = (Cloud(kind=kind, now=now) for kind in ("spot", "demand"))
             return [Hosts(kind="lab", now=now), Scheduler(now, 0, "batch"), *clouds]
 
         self._budget = budget
         first = replace(shape(*groups), budget=budget)
-        SteppingWorld.__init__(self, first, retry=RETRY, providers=providers, membership=membership)
+        SteppingWorld.__init__(self, first, retry=retry, providers=providers, membership=membership)
         self.at = {provider.kind: provider for provider in self.providers}
         self.cluster._driver.policies.budget.paid.update(("spot", "demand"))
         for cloud in self.at["spot"], self.at["demand"]:
