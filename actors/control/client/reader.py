@@ -24,6 +24,7 @@ from cluster_reconciler.actors.control.run_dir.judged import Judged
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles
 from cluster_reconciler.actors.logs.journal import EventReader, OutputReader, by_time
 from cluster_reconciler.messages import Step
+from cluster_reconciler.messages.ids import ENTRY_POOL, is_pool_name, pool_of
 
 if TYPE_CHECKING:
     from cluster_reconciler.actors.control.run_dir.summaries import Summaries
@@ -189,10 +190,11 @@ class RunReader:
         """
         status = self.source.last_status()
         reader = self._output()
-        _refuse_unknown(status, names, reader.attempts)
+        machines = {name: self._past_machines(name) for name in filter(is_pool_name, names)}
+        _refuse_unknown(status, names, lambda name: reader.attempts(name) or machines.get(name))
 
         def nodes() -> list[str]:
-            return sorted({*names, *self.node_values(names)})
+            return sorted({*names, *self.node_values(names)}.union(*machines.values()))
 
         def past(node: str, start: tuple[int, int]) -> Iterable[LogLine]:
             reader.begin_at(node, start[0])
@@ -227,6 +229,11 @@ class RunReader:
             return by_time(map(reader.stream, {*chosen, *nodes(), *further}))
 
         return lines, read
+
+    def _past_machines(self, pool: str) -> set[str]:
+        """Return the nodes that the pool has had.  The status lacks those that were given back."""
+        events = EventReader(self.source.files().path).read()
+        return {event.node for event in events if event.node and pool in _names_of(event)}
 
     def _output(self) -> OutputReader:
         """Return a reader of the nodes' logs, including those kept with an ended run's outputs."""
@@ -298,7 +305,16 @@ def _groups_in(status: RunStatus) -> list[str]:
 
 
 def _named(status: RunStatus, names: Sequence[str]) -> tuple[NodeView, ...]:
-    return tuple(n for n in status.nodes if not names or n.node in names or n.group in names)
+    if not names:
+        return status.nodes
+    wanted = set(names)
+    return tuple(n for n in status.nodes if wanted & {n.node, *_names_of_group(n.group)})
+
+
+def _names_of_group(group: str) -> tuple[str, ...]:
+    """Return the names that select a group.  JOB.pool stands for the pools at all entries."""
+    job, is_of_entry, _ = group.partition(ENTRY_POOL)
+    return (group, pool_of(job)) if is_of_entry else (group,)
 
 
 def is_step(event: RunEvent) -> bool:
@@ -317,7 +333,7 @@ def is_about(event: RunEvent, names: Sequence[str]) -> bool:
 
 def _names_of(event: RunEvent) -> set[str]:
     nodes = (event.node,) if event.node else event.nodes
-    return {*nodes, *(node.rpartition("-")[0] for node in nodes)}
+    return set(nodes).union(*(_names_of_group(node.rpartition("-")[0]) for node in nodes))
 
 
 def _last(items: Iterable[T], count: int | None) -> Iterable[T]:
