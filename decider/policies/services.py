@@ -205,7 +205,9 @@ class Departures:
                 continue
             live = (node for node in entry.attempts if is_live(node) and not life_of(node).leaves)
             staying = [node for node in live if node.record.logical_node_id in wanted]
-            staying.sort(key=lambda node: (not node.record.ready, node.attempt))
+            staying.sort(
+                key=lambda node: (not node.record.ready, lacks_machine(node), node.attempt)
+            )
             for node in staying[entry.parallel :]:
                 yield _leaving(node, OverParallel(entry.provider, entry.parallel))
 

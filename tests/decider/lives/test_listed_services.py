@@ -13,7 +13,7 @@ from cluster_reconciler.decider.lives.pins import repinned
 from cluster_reconciler.messages import Room, ShapeError
 from cluster_reconciler.messages.money import Budget
 from tests.kits.decider.listed_services import HOUR, MINUTE, RETRY, Workers, entry, workers
-from tests.kits.decider.lives_kit import job
+from tests.kits.decider.lives_kit import job, refuses
 
 SPOT = entry("spot", 4, wait=5 * MINUTE)
 DEMAND = entry("demand", 4, wait=10 * MINUTE)
@@ -244,6 +244,19 @@ def test_a_crashed_node_keeps_no_place_beyond_a_lowered_parallel():
     until_whole(world)
 
     assert (world.on("lab"), world.on("spot")) == (["g-1"], ["g-0"])
+
+
+def test_a_lowered_parallel_dismisses_a_waiting_node_before_a_younger_one_with_a_machine():
+    world = Workers(workers(2, entry("lab", 2), setup="install"))
+    world.at["lab"].script.create("g-0").play(refuses("no slot"), None)
+    world.run(1)
+    in_setup = world.live
+    assert [identity.node for identity in in_setup] == ["g-1"]
+
+    world.change(workers(2, entry("lab", 1), setup="install"))
+    world.run(MINUTE)
+
+    assert world.live == in_setup
 
 
 def test_an_edit_restarts_a_crashed_node_at_once_and_in_its_place():
