@@ -6,6 +6,9 @@ import re
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import islice, product
+from typing import TypeGuard
+
+from msgspec import Struct
 
 from cluster_reconciler.actors.shapes.faults import LoggedNotice, described
 from cluster_reconciler.actors.shapes.syntax.document import Document
@@ -28,7 +31,7 @@ from cluster_reconciler.messages import NODES_MAX
 from cluster_reconciler.messages.lifecycle import why_no_output
 from cluster_reconciler.messages.matrix import Row, Rows, filled, row_text, variables_in
 
-# ruff: noqa: PLC0415  # most matrices name no files, and `validate` must be quick
+# ruff: noqa: PLC0415  # most matrices have no files or ranges, and `validate` must be quick
 
 EXPANDED_MAX = 10_000
 GLOBS_TRIED = 10
@@ -40,10 +43,30 @@ _OF_THE_SYSTEM = {
 """What these variables mean, and an expression for the values that replace them on purpose."""
 
 
-def rows_in(document: Document, path: Path, written: object) -> Rows:
+class Sampling(Struct, frozen=True):
+    """Holds a group's `samples` and `sample_seed`, or None for a missing or faulty key."""
+
+    samples: int | None
+    seed: int | None
+
+
+def judge_sampling(document: Document, path: Path, written: object, sampling: Sampling) -> None:
+    """Refuse `samples` and `sample_seed` in a group whose `matrix` has no range."""
+    if isinstance(written, dict) and any(map(_is_range, written.values())):
+        return
+    if sampling == Sampling(None, None) or (not written and document.was_tried("matrix", path)):
+        return
+    key = "sample_seed" if sampling.samples is None else "samples"
+    remedy = f"add one, such as matrix.lr = {{ log_uniform = [1e-5, 1e-2] }}, or remove {key}"
+    if isinstance(written, dict) and written:
+        remedy = f"to draw from a list, write {{ choice = [...] }}; to run all rows, remove {key}"
+    document.conflict((*path, key), f"{key} needs a variable of matrix with a range", remedy)
+
+
+def rows_in(document: Document, path: Path, written: object, sampling: Sampling) -> Rows:
     """Convert a `matrix` value to rows.  If it is invalid, report a fault and return no rows."""
     if isinstance(written, dict) and written:
-        rows = _grid(document, path, written)
+        rows = _grid(document, path, written, sampling)
     elif isinstance(written, list) and written:
         rows = tuple(_row(document, (*path, n), row) for n, row in enumerate(written))
     elif isinstance(written, str) and written and "\0" not in written:
@@ -179,29 +202,64 @@ def _table(document: Document, path: Path, written: str) -> Rows:
     return table.rows
 
 
-def _grid(document: Document, path: Path, table: dict[str, object]) -> Rows:
+def _grid(document: Document, path: Path, table: dict[str, object], sampling: Sampling) -> Rows:
     """Expand a `matrix` table, which has a list of values for each variable, into one row for each
     combination.
 
     The order is that of nested loops, with the last variable innermost.  If there are too many
     rows, record an error and return none.  With `document.samples_grids`, a large grid gives only
     enough rows to show each value.
+
+    The samples of all ranges are the outermost loop, so more samples only append rows.
     """
-    axes = {name: _axis(document, (*path, name), values) for name, values in table.items()}
-    size = math.prod(map(len, axes.values()))
+    ranges = {name: values for name, values in table.items() if _is_range(values)}
+    axes = {
+        name: _axis(document, (*path, name), values)
+        for name, values in table.items()
+        if name not in ranges
+    }
+    samples = _samples(document, path, ranges, sampling)
+    size = len(samples) * math.prod(map(len, axes.values()))
+    if not size:
+        return ()
     if size > NODES_MAX:
         found = str(size) if size < 10**18 else "far more"
-        document.fault(path, f"at most {NODES_MAX} combinations", found, hint="remove values")
+        hint = "remove values, or lower samples" if ranges else "remove values"
+        document.fault(path, f"at most {NODES_MAX} combinations", found, hint=hint)
         return ()
+    names = dict.fromkeys(table, "")  # A row has its names in the written order.
     if (
         document.samples_grids
         and size > EXPANDED_MAX
         and (*path[:-1], "count") not in document.positions
     ):
         document.grid_sizes[path[:-1]] = size
-        first = {name: values[0] for name, values in axes.items()}
-        return first, *(first | {name: value} for name in axes for value in axes[name][1:])
-    return tuple(dict(zip(axes, values, strict=True)) for values in product(*axes.values()))
+        first = names | samples[0] | {name: values[0] for name, values in axes.items()}
+        others = ({name: value} for name in axes for value in axes[name][1:])
+        return tuple(first | change for change in (*samples, *others))
+    grid = tuple(dict(zip(axes, values, strict=True)) for values in product(*axes.values()))
+    if not ranges:
+        return grid
+    return tuple(names | sample | row for sample in samples for row in grid)
+
+
+def _is_range(values: object) -> TypeGuard[dict[str, object]]:
+    """Return whether a variable has a table that is not meant as `{ files = ... }`."""
+    if not isinstance(values, dict):
+        return False
+    return not any(key.lower().startswith(("fil", "shard")) for key in values)
+
+
+def _samples(
+    document: Document, path: Path, tables: dict[str, dict[str, object]], sampling: Sampling
+) -> list[Row]:
+    """Return the rows that are drawn from these ranges.  Without any, that is one empty row."""
+    if not tables:
+        return [{}]
+    from cluster_reconciler.actors.shapes.checks.matrix_ranges import range_in, samples_in
+
+    ranges = {name: range_in(document, (*path, name), tables[name], _axis) for name in tables}
+    return samples_in(document, path, ranges, sampling.samples, sampling.seed or 0)
 
 
 def _axis(document: Document, path: Path, values: object) -> list[str]:

@@ -73,6 +73,8 @@ _NAMES = _TABLES | _by_word({
     "time_limit": "max_duration activeDeadlineSeconds walltime RuntimeMaxSec max_time "
                   "max_runtime job_timeout task_timeout deadline",
     "parallel": "parallelism max_parallel max-parallel concurrency",
+    "matrix": "parameters param_space search_space",
+    "samples": "num_samples n_samples n_trials num_trials max_trials trials run_cap",
     "together": "gang gang_scheduling",
     "after": "needs dependency dependencies",
 })  # fmt: skip

@@ -31,6 +31,8 @@ VERIFY_TIME = timedelta(minutes=30)
 OUTPUTS_TO = "outputs"
 """The default local folder to which the nodes' output files are downloaded."""
 
+SAMPLES_MAX = 10_000
+
 READY_HINT = (
     'such as ready = { port = 8000 }, { http = "http://localhost:8000/health" }, '
     '{ command = "..." } or { output = "listening" }'
@@ -55,7 +57,7 @@ class GroupKeys(TypedDict, total=False):
     ]
     matrix: Annotated[
         Rows
-        | Mapping[str, Sequence[_Value] | _Value | Mapping[str, PathText | int]]
+        | Mapping[str, Sequence[_Value] | _Value | Mapping[str, _Value | Sequence[_Value]]]
         | Sequence[Mapping[str, _Value]]
         | PathText,
         Key(
@@ -65,6 +67,17 @@ class GroupKeys(TypedDict, total=False):
             "The command gets the values as variables.",
             replaces=False,
         ),
+    ]
+    samples: Annotated[
+        int | None,
+        Key(
+            "How many rows to draw from the ranges in matrix, such as `{ uniform = [0, 0.5] }`.",
+            bounds=(1, SAMPLES_MAX),
+            replaces=False,
+        ),
+    ]
+    sample_seed: Annotated[
+        int | None, Key("Another number draws other samples.  Default: 0.", replaces=False)
     ]
     row_files: Annotated[
         tuple[str, ...] | Sequence[str],

@@ -154,15 +154,7 @@ def _of_key(key: Key, tables: Schema) -> Schema:
         schema["additionalProperties"]["type"] = ["string", "integer"]
     if key.name == "matrix":
         value = schema["items"]["additionalProperties"] = {"type": ["string", "number", "boolean"]}
-        shards = {"type": "integer", "minimum": 1, "maximum": SHARDS_MAX}
-        axis = {
-            "type": [*value["type"], "array", "object"],
-            "items": value,
-            "properties": {"files": {"type": "string"}, "shards": shards},
-            "required": ["files"],
-            "additionalProperties": False,
-        }
-        schema.update(type=["object", "array", "string"], additionalProperties=axis)
+        schema.update(type=["object", "array", "string"], additionalProperties=_of_variable(value))
     elif others and key.types[0] is not timedelta:
         schema["type"] = [schema.get("type", "object"), *others]
     if key.word:
@@ -174,6 +166,29 @@ def _of_key(key: Key, tables: Schema) -> Schema:
     if key.choices:
         schema["enum"] = [*key.choices, None] if "null" in others else [*key.choices]
     return schema
+
+
+def _of_variable(value: Schema) -> Schema:
+    """Return the schema of a variable in a `matrix`: a value, a list, files or a range."""
+    ends = {"type": "array", "minItems": 2, "maxItems": 2}
+    number = {"type": ["number", "string"]}  # Some YAML parsers read 1e-5 as a string.
+    ranges = {
+        "uniform": ends | {"items": number},
+        "log_uniform": ends | {"items": number | {"exclusiveMinimum": 0}},
+        "int": ends | {"items": {"type": "integer"}},
+        "choice": {"type": "array", "minItems": 1, "items": value},
+    }
+    shards = {"type": "integer", "minimum": 1, "maximum": SHARDS_MAX}
+    return {
+        "type": [*value["type"], "array", "object"],
+        "items": value,
+        "properties": {"files": {"type": "string"}, "shards": shards, **ranges},
+        "additionalProperties": False,
+        "minProperties": 1,
+        "if": {"required": ["shards"]},
+        "then": {"required": ["files"], "maxProperties": 2},
+        "else": {"maxProperties": 1},
+    }
 
 
 def _of_type(wanted: Any, tables: Schema) -> Schema:  # noqa: ANN401
