@@ -544,7 +544,7 @@ class HasBootOptions(Protocol):
     @property
     def boot_options(self) -> Collection[str]:
         """Return which of these are supported: "ready.http", "stop_signal", "before_stop",
-        "inputs", "requirements", "install" and 'require_outputs = "written"'.
+        "inputs", "requirements", "install", "silence_limit" and 'require_outputs = "written"'.
         """
 
 

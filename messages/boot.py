@@ -33,6 +33,7 @@ TIMES = frozenset(
         "every",
         "check_time",
         "time_limit",
+        "silence_limit",
         "fetch_timeout",
         "setup_time",
         "checkpoint_every",

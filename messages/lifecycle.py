@@ -116,6 +116,10 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
     """How many of the group's tasks may fail for good before no further one begins."""
     install: tuple[str, ...] = ()
     """The packages to install from the node's copy: folders with optional extras, as ".[train]"."""
+    silence_limit: timedelta | None = None
+    """How long a job's command may go without output, and without a change of `signs_of_life`,
+    before it is stopped and counts as failed.  In a gang, only rank 0 is watched.
+    """
 
     def __hash__(self) -> int:
         """Hash only `retries`.  The default hash would fail on the dict `inputs`, and existing
@@ -204,6 +208,11 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         """
         paths = self.without_summary(self.outputs)
         return tuple(path for path in paths if path not in self.checkpoints) or paths
+
+    @property
+    def signs_of_life(self) -> tuple[str, ...]:
+        """Return the entries of `outputs` whose changes renew `silence_limit`."""
+        return tuple(filter(None, (self.summary, *self.checkpoints)))
 
     @property
     def required_outputs(self) -> tuple[str, ...]:

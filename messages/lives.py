@@ -118,6 +118,7 @@ class EndCause(StrEnum):
     CHECK = auto()
     """A `verify` command or the `ready` check has failed."""
     TIME_LIMIT = auto()
+    """The command has exceeded a limit such as `time_limit` or `silence_limit`."""
     START = auto()
     """The command could not be started."""
     LOST = auto()

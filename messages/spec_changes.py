@@ -48,6 +48,7 @@ job that has succeeded.
 """
 _SUPERVISION = (
     "time_limit",
+    "silence_limit",
     "restart",
     "restart_on",
     "ready",

@@ -80,6 +80,14 @@ class Setup(TypedDict):
     seconds: float
 
 
+class SilenceLimit(TypedDict):
+    """How long a command may show no sign of life.  See `keeper/silence.py`."""
+
+    seconds: float
+    files: list[str]
+    """The paths and globs in the working folder whose changes count, as output does."""
+
+
 class OwnPackage(TypedDict):
     """One entry of a group's `install`."""
 
@@ -222,6 +230,7 @@ class _SpecOptions(TypedDict, total=False):
     """A hash of the command and its code.  See `written.py`."""
     time_limit: float
     """The seconds for which the command may run, counted from its start."""
+    silence_limit: SilenceLimit
     hold: float
     """The seconds that are kept on the machine's self-destruct timer while the command runs, so
     that the command can finish.  See `keeper/timer.py`.

@@ -111,6 +111,11 @@ def time_limit_passed(seconds: float, *, is_setup: bool) -> str:
     return f"{SETUP_TIME if is_setup else TIME_LIMIT} of {seconds:g} s"
 
 
+def silence_limit_passed(seconds: float) -> str:
+    """Return the message for a command that has shown no sign of life for `seconds`."""
+    return f"was silent for its silence_limit of {seconds:g} s"
+
+
 def disk_advice(error: object) -> str:
     """Return what to add to the message of an error if that is of a full disk, or else ""."""
     codes = f"{errno.ENOSPC}|{errno.EDQUOT}"

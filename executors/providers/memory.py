@@ -81,6 +81,7 @@ class MemoryProvider:
         "inputs",
         "requirements",
         "install",
+        "silence_limit",
         WRITTEN_OPTION,
     )
 

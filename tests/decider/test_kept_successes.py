@@ -105,6 +105,7 @@ def end_setups_of_pools(world):
     [
         ({}, LIMITED),
         (LIMITED, {}),
+        ({}, {"silence_limit": timedelta(hours=1)}),
         (LIMITED, {"time_limit": timedelta(hours=2)}),
         ({"restart_on": "new-machine"}, {"restart_on": "new-machine", **LIMITED}),
         ({"reuse": True, "parallel": 2}, {"reuse": True, "parallel": 2, **LIMITED}),

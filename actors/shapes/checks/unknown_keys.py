@@ -72,6 +72,7 @@ _NAMES = _TABLES | _by_word({
     "retries": "max_retries max_restarts startretries backoffLimit",
     "time_limit": "max_duration activeDeadlineSeconds walltime RuntimeMaxSec max_time "
                   "max_runtime job_timeout task_timeout deadline",
+    "silence_limit": "no_output_timeout inactivity_timeout",
     "parallel": "parallelism max_parallel max-parallel concurrency",
     "matrix": "parameters param_space search_space",
     "samples": "num_samples n_samples n_trials num_trials max_trials trials run_cap",

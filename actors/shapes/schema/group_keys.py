@@ -362,6 +362,15 @@ class GroupKeys(TypedDict, total=False):
             expected=partial(expected_time, "time_limit"),
         ),
     ]
+    silence_limit: Annotated[
+        Duration | None,
+        Key(
+            "A job that for so long prints nothing, and changes neither `summary` nor "
+            "`checkpoints`, is stopped, and has failed.  Default: none.",
+            to="boot.lifecycle.silence_limit",
+            expected=partial(expected_time, "silence_limit"),
+        ),
+    ]
     together: Annotated[
         bool,
         Key(

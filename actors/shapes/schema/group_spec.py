@@ -237,6 +237,7 @@ def _is_plain_service(lifecycle: Lifecycle) -> bool:
         or lifecycle.requirements
         or lifecycle.install
         or lifecycle.time_limit
+        or lifecycle.silence_limit
         or lifecycle.together
         or lifecycle.inputs
         or lifecycle.outputs

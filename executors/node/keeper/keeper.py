@@ -48,6 +48,7 @@ from cluster_reconciler.executors.node.keeper.python_environment import (
     remove_layer,
 )
 from cluster_reconciler.executors.node.keeper.readiness import Readiness
+from cluster_reconciler.executors.node.keeper.silence import SilenceWatch
 from cluster_reconciler.executors.node.keeper.spool import SPOOL_COST
 from cluster_reconciler.executors.node.keeper.steps import (
     END_S,
@@ -90,6 +91,7 @@ from cluster_reconciler.executors.node.reasons import (
     before_stop_killed,
     left_running,
     not_built,
+    silence_limit_passed,
     time_limit_passed,
     verify_timed_out,
 )
@@ -137,6 +139,13 @@ class Over(Exception):
         self.cause, self.reason = cause, reason
 
 
+def _working_folder(spec: Spec) -> str:
+    work = os.path.join(spec["folder"], "work")
+    if os.path.islink(work):
+        work = os.path.realpath(work)
+    return os.path.expanduser(spec.get("workdir", "")) or work
+
+
 class Keeper:
     """Starts, supervises and stops one node's command.  The process's working directory must be the
     node's folder.
@@ -150,11 +159,7 @@ class Keeper:
         self._life, self._is_first = spec.get("life"), is_first
         folder, mask = spec["folder"], Mask(spec["secrets"])
         env = {**spec["env"], LEASE_VARIABLE: folder}
-        work = os.path.join(folder, "work")
-        if os.path.islink(work):
-            work = os.path.realpath(work)
-        directory = os.path.expanduser(spec.get("workdir", "")) or work
-        self._shell = Shell(loop, processes, mask, directory, env)
+        self._shell = Shell(loop, processes, mask, _working_folder(spec), env)
         self._may_end = is_job = self._life is not None and self._life["may_end"]
         self._logs = Logs(folder, mask, self._warn, is_job=is_job)
         self._pod_log = PodLog(loop)
@@ -205,6 +210,7 @@ class Keeper:
         self._before_stop: Command | None = None
         self._outputs: list[Command | FileTail] = []
         self._swarm: SwarmClient | None = None
+        self._silence: SilenceWatch | None = None
 
     def live(self) -> None:
         """Set up, start and watch the node's command.  When it exits or must stop, end all of the
@@ -386,6 +392,10 @@ class Keeper:
     def _start(self) -> None:
         if self._readiness is not None and (obstacle := self._readiness.obstacle()):
             raise Over("check", obstacle)
+        if silence := self._spec.get("silence_limit"):
+            folder = self._shell.directory
+            self._silence = SilenceWatch(silence["seconds"], folder, silence["files"])
+            self._loop.ticks.append(self._silence.tick)
         limit = SPOOL_COST if self._may_end else DRAINED_MAX
         for stream, names in self._spec["sources"].items():
             for name in names:
@@ -621,6 +631,8 @@ class Keeper:
     def _awaited(self, lines: LineSplitter) -> LineSplitter:
         if self._readiness is not None:
             self._readiness.read(lines)
+        if self._silence is not None:
+            lines.raw.append(self._silence.hear)
         return lines
 
     def _warn(self, text: str) -> None:
@@ -663,6 +675,8 @@ class Keeper:
         if time.monotonic() >= self._overdue_at:
             seconds, is_setup = self._spec["time_limit"], self._spec.get("is_setup", False)
             self._fail(time_limit_passed(seconds, is_setup=is_setup), "time_limit")
+        if self._silence is not None and self._silence.is_over:
+            self._fail(silence_limit_passed(self._spec["silence_limit"]["seconds"]), "time_limit")
         # An attached reconciler enforces the budget itself.
         is_alone = self.attachment.alone_since < NEVER
         if is_alone and time.monotonic() + self._spec["stop_time"] + SYNC_S >= self._paid_until:

@@ -50,6 +50,8 @@ MODULES = (
     "keeper.pod",
     "keeper.steps",
     "keeper.main_process",
+    "globs",
+    "keeper.silence",
     "keeper.keeper",
     "keeper.main",
 )
@@ -65,7 +67,6 @@ _AGENTS = (
     "trees.cache",
     "trees.shared_code",
     "sync",
-    "globs",
     "files",
     "checkpoints",
     "live",

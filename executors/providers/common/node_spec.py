@@ -109,8 +109,7 @@ def node_spec(
         # A task with `reuse` runs where the setup of its machine has run.
         if lifecycle.is_job and (life.is_setup or not lifecycle.reuse):
             _add_stable_name(spec, identity, is_pool=lifecycle.reuse)
-        if lifecycle.time_limit is not None:
-            spec["time_limit"] = lifecycle.time_limit.total_seconds()
+        _add_limits(spec, lifecycle, life)
         if lifecycle.outputs and not life.is_setup:
             spec["fetch_timeout"] = lifecycle.fetch_timeout.total_seconds()
     return spec
@@ -225,6 +224,16 @@ def _add_way_to_stop(spec: Spec, boot: BootSpec) -> None:
     if boot.before_stop:
         seconds = time_before_stop(boot).total_seconds()
         spec["before_stop"] = {"command": boot.before_stop, "seconds": seconds}
+
+
+def _add_limits(spec: Spec, lifecycle: Lifecycle, life: LifeSpec) -> None:
+    if lifecycle.time_limit is not None:
+        spec["time_limit"] = lifecycle.time_limit.total_seconds()
+    # The other members of a gang often print nothing, and rank 0 soon hangs if one of them does.
+    is_watched = not life.is_setup and life.variables.get("RANK", "0") == "0"
+    if lifecycle.silence_limit and is_watched:
+        seconds = lifecycle.silence_limit.total_seconds()
+        spec["silence_limit"] = {"seconds": seconds, "files": [*lifecycle.signs_of_life]}
 
 
 def _add_stable_name(spec: Spec, identity: AttemptIdentity, *, is_pool: bool) -> None:

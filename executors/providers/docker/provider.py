@@ -85,7 +85,14 @@ class DockerProvider:
 
     machine_supply = Supply.GPUS
     machine_prices = "free"
-    boot_options = ("ready.http", "stop_signal", "before_stop", "inputs", WRITTEN_OPTION)
+    boot_options = (
+        "ready.http",
+        "stop_signal",
+        "before_stop",
+        "inputs",
+        "silence_limit",
+        WRITTEN_OPTION,
+    )
     settle_time = timedelta(0)
     """The time until a new container is sure to be listed.  It is zero, because an engine lists it
     at once, and refuses a second one of the same name.

@@ -126,6 +126,7 @@ class ProcessProvider:
         "inputs",
         "requirements",
         "install",
+        "silence_limit",
         WRITTEN_OPTION,
     )
     links_inputs = True

@@ -161,6 +161,7 @@ class MachinesProvider:
         "inputs",
         "requirements",
         "install",
+        "silence_limit",
         WRITTEN_OPTION,
     )
     _account_keys: Callable[[], Sequence[str]] | None = None

@@ -55,6 +55,11 @@ def test_the_provider_test_suite_skips_http_readiness_for_providers_that_lack_it
         check("a_node_joins_only_when_its_url_answers", Subject(Plain))
 
 
+def test_a_provider_that_cannot_watch_for_silence_is_refused_for_it():
+    with pytest.raises(ShapeError, match="does not implement silence_limit"):
+        Cluster.start(shape(restart="never", silence_limit="1m"), providers=[Plain()])
+
+
 def test_a_provider_that_cannot_tell_written_outputs_is_refused_for_them():
     job = shape(restart="never", outputs=["out"], require_outputs="written")
 

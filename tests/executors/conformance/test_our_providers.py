@@ -28,6 +28,7 @@ def test_built_in_providers_declare_support_for_http_checks_stop_signals_stop_ho
     kind,
 ):
     options = {"ready.http", "stop_signal", "before_stop", "inputs", 'require_outputs = "written"'}
+    options |= {"silence_limit"}
     if kind is not DockerProvider:
         options |= {"requirements", "install"}
 

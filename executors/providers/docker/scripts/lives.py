@@ -36,8 +36,15 @@ from shlex import quote
 
 from cluster_reconciler.executors.node.globs import parts_of
 from cluster_reconciler.executors.node.protocol import Spec
+from cluster_reconciler.executors.node.reasons import silence_limit_passed
+from cluster_reconciler.executors.providers.docker.scripts import silence
 from cluster_reconciler.executors.providers.docker.scripts.first_process import COMMON, FOLDER
-from cluster_reconciler.executors.providers.docker.scripts.node import GIVE, KEPT, write_job
+from cluster_reconciler.executors.providers.docker.scripts.node import (
+    GIVE,
+    KEPT,
+    path_word,
+    write_job,
+)
 
 NO_SLEEP, NO_RECORD = 97, 98
 """Two exit codes of a container's entrypoint script.  `NO_SLEEP` means that the image lacks the
@@ -235,6 +242,11 @@ def start(
     # In a session of its own, a command's `kill 0` does not reach the first process.
     first = ["cr_apart=$(command -v setsid)"]
     last = [f"cr_clock; echo $cr_now >{FOLDER}/since; kill -USR1 1"]
+    if limit := spec.get("silence_limit"):
+        sources = [path_word(path) for paths in spec["sources"].values() for path in paths]
+        request = end("time-limit", silence_limit_passed(limit["seconds"]))
+        first += [silence.PREPARE]
+        last += [silence.watch(limit, sources, MATCH, request)]
     lines = [f": >{FOLDER}/stop; echo {' '.join(map(str, given))} >{FOLDER}/given"]
     lines += [write_job(spec, first, last)]
     if has_own_shm:

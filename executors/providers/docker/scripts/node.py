@@ -28,7 +28,7 @@ from shlex import quote
 from cluster_reconciler.executors.node.machine import LINUX_SIGRTMIN, signal_name
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.docker.scripts import environment
+from cluster_reconciler.executors.providers.docker.scripts import environment, silence
 from cluster_reconciler.executors.providers.docker.scripts.first_process import (
     COMMON,
     FOLDER,
@@ -182,18 +182,20 @@ def write_job(spec: Spec, first: Sequence[str] = (), last: Sequence[str] = ()) -
     for descriptor, stream in enumerate(("stdout", "stderr"), 1):
         for path in spec["sources"][stream]:
             # What an earlier life has written was shown then.
-            size = f"$({{ wc -c <{_path(path)}; }} 2>/dev/null)"
+            size = f"$({{ wc -c <{path_word(path)}; }} 2>/dev/null)"
             lines += [f'cr_x=0; [ -z "$cr_later" ] || cr_x={size}']
-            follow = f"tail -c +$((${{cr_x:-0}} + 1)) -F -- {_path(path)}"
+            follow = f"tail -c +$((${{cr_x:-0}} + 1)) -F -- {path_word(path)}"
             lines += [f"({follow} >&{descriptor} 2>/dev/null &)"]
     command = spec["command"]
+    launch = []
     if "stop_signal" in spec:
         number, name = linux_signal(spec["stop_signal"])
         if name == "QUIT" and "shell" not in spec:
             command += "\nexit"  # Busybox's shell leaves QUIT ignored for its last command.
         main = f"$cr_x {number} {quote(name)}"
-        lines += [f"read cr_x cr_y </proc/self/stat; echo {main} >{FOLDER}/main"]
-    lines += [f"exec $cr_apart {environment.run(spec, command)}"]
+        launch += [f"read cr_x cr_y </proc/self/stat; echo {main} >{FOLDER}/main"]
+    launch += [f"exec $cr_apart {environment.run(spec, command)}"]
+    lines += [silence.relayed("\n".join(launch))] if "silence_limit" in spec else launch
     job = "\n".join(["{", *lines, "}"])
     if "\0" in job:
         raise ProviderError(
@@ -250,5 +252,6 @@ def linux_signal(text: str) -> tuple[int, str]:
     return number, names.get(number) or text
 
 
-def _path(path: str) -> str:
+def path_word(path: str) -> str:
+    """Return the shell's word for a path that may begin with `~/`."""
     return f'"${{HOME:-/}}"{quote(path[1:])}' if path.startswith("~/") else quote(path)

@@ -159,7 +159,8 @@ class LifeSession:
         if end.cause is EndCause.TIME_LIMIT:
             seconds = session.spec.get("time_limit", 0)
             is_setup = session.spec.get("is_setup", False)
-            cause = reasons.time_limit_passed(seconds, is_setup=is_setup)
+            # Only `silence_limit` records a reason.
+            cause = latest.reason or reasons.time_limit_passed(seconds, is_setup=is_setup)
             reason = session.with_details(cause)
             reason = session.for_memory(reason) if self._output.lacked_memory else reason
         elif latest.is_exit:

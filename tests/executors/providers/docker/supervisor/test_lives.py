@@ -107,6 +107,36 @@ def test_each_kind_of_command_failure_reports_its_cause_and_the_container_keeps_
     assert len(engine.containers(ended=False)) == 1
 
 
+@pytest.mark.parametrize("shell", EACH_SHELL)
+def test_a_silent_command_is_ended_and_one_that_exits_keeps_its_code_and_last_words(
+    make, engine, shell
+):
+    image = engine.add_image(f"localhost/with:{shell}", root_files(shell))
+    node = Lives(make(user="1234"), image=image)
+    saves = "trap 'echo saved; exit 0' TERM; sleep 1000 & wait"
+
+    end = node.live(1, saves, lifecycle={"silence_limit": seconds(1)}).end()
+    assert (end.cause, end.exit_code) == (EndCause.TIME_LIMIT, None)
+    assert end.reason.startswith("was silent for its silence_limit of 1 s")
+    node.stop(1)
+
+    patient = {"silence_limit": NEVER}
+    end = node.live(2, "echo out; echo oh >&2; exit 3", lifecycle=patient, env={"PATH": "/"}).end()
+    assert (end.exit_code, sorted(node.lines)) == (3, ["oh", "out"])
+    assert end.reason.startswith("exited with code 3: oh")
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("sign", ["printf .", "printf . >&2", "echo >>ckpt/a/b", "echo >>app.log"])
+def test_output_without_a_line_break_or_a_checkpoint_renews_the_silence_limit(make, sign):
+    job = {"silence_limit": seconds(4), "checkpoints": ("ck*",), "outputs": ("ck*",)}
+    command = f"mkdir -p ckpt/a; for n in $(seq 30); do {sign}; sleep 0.2; done"
+
+    end = Lives(make()).live(1, command, lifecycle=job, stdout_sources=("app.log",)).end()
+
+    assert end.is_success, end
+
+
 @pytest.mark.usefixtures("fast_heartbeats")
 def test_a_restarted_provider_gets_a_finished_jobs_result_and_outputs_from_its_stopped_container(
     make, engine, tmp_path
