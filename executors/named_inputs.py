@@ -18,6 +18,9 @@ from cluster_reconciler.messages import BootSpec, ClusterShape, RunNodeGroupSpec
 from cluster_reconciler.messages.lifecycle import CHECKPOINTS, folder_name
 from cluster_reconciler.messages.spec_changes import COPY
 
+STEP_TABLES = "step-tables"
+"""The subfolder of a run's folder that has the `results_file` of each running step."""
+
 
 def excluded_from_copy(boot: BootSpec) -> list[str]:
     """Return the paths to skip when copying the user's code to a node.
@@ -28,6 +31,8 @@ def excluded_from_copy(boot: BootSpec) -> list[str]:
     """
     inputs = boot.lifecycle.inputs if boot.lifecycle else {}
     names = [*inputs, *(boot.lifecycle.task_inputs if boot.lifecycle else ())]
+    if boot.lifecycle and boot.lifecycle.results_file:
+        names.append(boot.lifecycle.results_file)
     return [*map(glob.escape, names), *inputs.values(), *boot.env_file]
 
 
@@ -145,6 +150,12 @@ def link_in(workdir: str, inputs: Mapping[str, str]) -> None:
                 raise OSError(f"{cause}; remove that, or rename it") from None
 
 
+def table_behind(path: str) -> str:
+    """Return the target of `path` if it is the link to a step's `results_file`, or else ""."""
+    target = os.readlink(path) if os.path.islink(path) else ""
+    return target if os.path.basename(os.path.dirname(target)) == STEP_TABLES else ""
+
+
 def left_out_of(group: RunNodeGroupSpec, shape: ClusterShape) -> list[str]:
     """Return the paths and patterns to exclude when the group's code folder is copied.
 
@@ -152,7 +163,7 @@ def left_out_of(group: RunNodeGroupSpec, shape: ClusterShape) -> list[str]:
     edit.  Each `env_file` is excluded so that no snapshot stores its values.
     """
     if group.boot.lifecycle is None:
-        return [*excluded_from_copy(group.boot), *fetched_folders(shape)]
+        return [*excluded_from_copy(group.boot), *fetched_folders(shape), *_linked_tables(shape)]
     return [
         *group.boot.lifecycle.outputs_of_all(group.matrix),
         *excluded_from_copy(group.boot),
@@ -161,7 +172,16 @@ def left_out_of(group: RunNodeGroupSpec, shape: ClusterShape) -> list[str]:
         *fetched_folders(shape),
         *_sources_of_rows(group, shape),
         *_folders_of_earlier_steps(group),
+        *_linked_tables(shape),
     ]
+
+
+def _linked_tables(shape: ClusterShape) -> Iterator[str]:
+    """Yield the paths at which a `results_file` lies in a `workdir` while its step runs."""
+    for step in shape.groups:
+        if step.boot.lifecycle and (name := step.boot.lifecycle.results_file):
+            workdirs = (alone.shape.options.get("workdir") for alone in step.on_each_provider())
+            yield from (os.path.join(os.path.expanduser(at), name) for at in workdirs if at)
 
 
 def _folders_of_earlier_steps(group: RunNodeGroupSpec) -> Iterator[str]:

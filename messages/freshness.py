@@ -29,8 +29,10 @@ from cluster_reconciler.messages.records import (
     JobRecord,
     MadeFrom,
     Settings,
+    TableDigest,
     TaskKey,
     earlier_step,
+    table_digest,
     task_key,
 )
 from cluster_reconciler.messages.start_mode import Mode
@@ -191,6 +193,7 @@ def assess(
     followed = {name for group in groups.values() for name in group.after}
     jobs = _RecordedJobs(records, outputs or {}, successes or {})
     mixed = jobs.mixed_inputs()
+    tabled = jobs.in_tables(groups.values())
     steps: dict[str, _Step] = {}
     verdicts: dict[TaskKey, Verdict] = {}
     reproducible: dict[TaskKey, str] = {}
@@ -211,7 +214,7 @@ def assess(
         if name in followed:
             same = jobs.reproducible(group, own, now)
             reproducible |= {task: job.result_id or job.id for task, job in same.items()}
-            steps[name] = jobs.as_step(group, own, same)
+            steps[name] = jobs.as_step(group, own, same, has_table=name in tabled)
     return Assessment(groups, verdicts, reproducible)
 
 
@@ -336,7 +339,7 @@ def is_due(verdict: Verdict, mode: Mode, groups: Mapping[str, Wanted]) -> bool:
         return True
     return any(
         type(reason) is AfterStep
-        and reason.why not in {"altered", "stale", "dropped"}
+        and reason.why not in {"other_numbers", "altered", "stale", "dropped"}
         and groups[reason.group].is_matrix
         for reason in verdict.reasons
     )
@@ -530,6 +533,8 @@ class _Present(NamedTuple):
                 yield AfterStep(name, "not_done")
             elif _differs(got.results, step.gives.results):
                 yield AfterStep(name, "other_results")
+            elif _is_other_table(got.table, step.gives.table):
+                yield AfterStep(name, "other_numbers")
             elif got.was_altered:
                 yield AfterStep(name, "altered")
             elif step.is_stale:
@@ -555,6 +560,12 @@ class _RecordedJobs(NamedTuple):
         inputs = (job.made_from.inputs or {} for job in self.last.values())
         used = (data for of_job in inputs for data in of_job.values())
         return {data.partition(MIXED)[2]: data for data in used if data and MIXED in data}
+
+    def in_tables(self, groups: Iterable[Wanted]) -> set[str]:
+        """Return the names of the groups whose rows a job of `groups` has got in a table."""
+        steps = (self.last.get(task) for group in groups if group.after for task in group.tasks)
+        got = (job.made_from.after or {} for job in steps if job)
+        return {name for after in got for name, step in after.items() if step.table}
 
     def verdicts(self, group: Wanted, now: _Present) -> dict[TaskKey, Verdict]:
         """Return the verdict on each task of the group.  One cancelled member cancels a gang."""
@@ -583,11 +594,16 @@ class _RecordedJobs(NamedTuple):
         group: Wanted,
         verdicts: Mapping[TaskKey, Verdict],
         reproducible: dict[TaskKey, JobRecord],
+        *,
+        has_table: bool,
     ) -> _Step:
         """Return what the group gives to the groups that depend on it."""
         last = {task: self.last[task] for task in verdicts if task in self.last}
         # What was made from a reproducible result still holds, even if its repeat was interrupted.
         gives = earlier_step(group.tasks, last | reproducible)
+        if has_table:
+            table = table_digest(group.tasks, last | reproducible, group.lifecycle)
+            gives = replace(gives, table=table)
         others = verdicts.keys() - reproducible.keys()
         is_stale = any(type(verdicts[task]) is Stale for task in others)
         return _Step(gives, is_stale, lacks_tasks=bool(group.new_files))
@@ -713,6 +729,12 @@ def _unknown_settings(old: Settings, new: Settings) -> Iterator[Part]:
 
 def _changed_keys(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:
     return sorted(key for key in old if old[key] != new[key])
+
+
+def _is_other_table(old: TableDigest | None, new: TableDigest | None) -> bool:
+    if old is None or new is None:
+        return False
+    return old.rows != new.rows or _differs(old.keys, new.keys)
 
 
 def _differs(old: str | None, new: str | None) -> bool:

@@ -120,6 +120,8 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
     """How long a job's command may go without output, and without a change of `signs_of_life`,
     before it is stopped and counts as failed.  In a gang, only rank 0 is watched.
     """
+    results_file: str = ""
+    """The name in the working folder under which the node gets the table of its `after`."""
 
     def __hash__(self) -> int:
         """Hash only `retries`.  The default hash would fail on the dict `inputs`, and existing

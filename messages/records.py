@@ -72,6 +72,17 @@ class Settings(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """The entries of `install`, which the command's digest covers too."""
 
 
+class TableDigest(Struct, frozen=True, gc=False):
+    """Hashes of one group's rows in a `results_file`."""
+
+    rows: str
+    """A digest of the tasks' settings, outcomes and recorded numbers."""
+    keys: str | None
+    """A digest of the group's `scalars` and `summary`, or None if they are unknown.  The records
+    keep their numbers after an edit of these keys, although the table shows others.
+    """
+
+
 class EarlierStep(Struct, frozen=True, omit_defaults=True, gc=False):
     """Hashes of the tasks and results of a group that a job depends on.
 
@@ -84,6 +95,8 @@ class EarlierStep(Struct, frozen=True, omit_defaults=True, gc=False):
     """A digest of those tasks' results, or None if any was unknown."""
     was_altered: bool = False
     """Whether some of those results' files had been edited or removed when the job got them."""
+    table: TableDigest | None = None
+    """What the job's `results_file` said about the group, if it had one."""
 
 
 class Fingerprints(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -309,6 +322,25 @@ def earlier_step(tasks: Iterable[TaskKey], records: Mapping[TaskKey, JobRecord])
     return EarlierStep(_digest(names), _digest(pairs) if is_known else None)
 
 
+def table_digest(
+    tasks: Iterable[TaskKey], records: Mapping[TaskKey, JobRecord], lifecycle: Lifecycle | None
+) -> TableDigest:
+    """Hash what a `results_file` says about a group's tasks, apart from times, costs and paths."""
+    rows = sorted(ascii((task, _cells_of(records.get(task)))) for task in tasks)
+    if lifecycle is None:
+        return TableDigest(_digest(rows), None)
+    keys = sorted(lifecycle.scalars.items()), lifecycle.summary
+    return TableDigest(_digest(rows), _digest([ascii(keys)]))
+
+
+def _cells_of(record: JobRecord | None) -> object:
+    if record is None:
+        return None
+    printed = (record.printed or PrintedNumbers()).numbers
+    last = {name: float(extremes[0]) for name, extremes in printed.items()}
+    return record.outcome, sorted(record.numbers.items()), sorted(last.items())
+
+
 def _result_of(record: JobRecord | None) -> str:
     return (record.result_id or record.id) if record and record.outcome == "succeeded" else ""
 
@@ -335,4 +367,6 @@ def command_digest(boot: BootSpec, image: str) -> str:
         text += ascii((files.variable, bool(files.shards)))
     if lifecycle.row_files:
         text += ascii(sorted(lifecycle.row_files))
+    if lifecycle.results_file:
+        text += ascii(("results_file", lifecycle.results_file))
     return sha256(text.encode()).hexdigest()[:16]

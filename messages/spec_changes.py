@@ -180,6 +180,8 @@ def of_the_machine(spec: LogicalNodeSpec) -> LogicalNodeSpec:
     lifecycle = Lifecycle(restart_on=boot.lifecycle.restart_on, inputs=boot.lifecycle.inputs)
     if boot.lifecycle.task_inputs:
         lifecycle = replace(lifecycle, task_inputs=boot.lifecycle.task_inputs)
+    if boot.lifecycle.results_file:
+        lifecycle = replace(lifecycle, results_file=boot.lifecycle.results_file)
     if files := boot.matrix_files:
         lifecycle = replace(lifecycle, matrix_files=files.of_one_task())
     if named := boot.row_files:

@@ -80,7 +80,16 @@ class AfterStep(Struct, frozen=True, gc=False, tag=True):
     """A job's result is out of date because of `group`, a group of jobs that it depends on."""
 
     group: str
-    why: Literal["not_done", "other_tasks", "other_results", "altered", "stale", "added", "dropped"]
+    why: Literal[
+        "not_done",
+        "other_tasks",
+        "other_results",
+        "other_numbers",
+        "altered",
+        "stale",
+        "added",
+        "dropped",
+    ]
 
 
 Change = (

@@ -7,7 +7,7 @@ are imported only to read its results or logs, and to explain a conflict with an
 # ruff: noqa: PLC0415
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cache
 from typing import TYPE_CHECKING
@@ -38,6 +38,12 @@ def start_in_memory(launch: PreparedStart) -> tuple[RunningCluster, Callable[[],
 
         return files_in_memory(cluster, launch.shape, project, logs)
 
+    def table(folders: Mapping[str, str | None]) -> bytes:
+        from cluster_reconciler.actors.service.step_table import step_table
+
+        return step_table(files(), folders)
+
+    cluster.internals.offer_tables(logs, table)
     return cluster, files
 
 

@@ -1,7 +1,7 @@
 """Works out the records of a run's jobs from the states of their nodes."""
 
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import partial
@@ -41,6 +41,7 @@ from cluster_reconciler.messages.records import (
     MadeFrom,
     PrintedNumbers,
     Settings,
+    TableDigest,
     TaskKey,
     command_digest,
     earlier_step,
@@ -116,16 +117,21 @@ class JobRecords:
         given: Fingerprints,
         changes: KeptChanges = _NO_CHANGES,
         absent_summary: str = "",
+        tables: Mapping[str, TableDigest] | None = None,
     ) -> None:
         """Record that the node's command is about to start.
 
         `given` has the hashes of its code and data.  `changes` names the files with its
         uncommitted code.  `absent_summary` is its `summary`, if its `workdir` lacks that.
+        `tables` has the hashes of its `results_file`, by earlier step.
         """
         life = life_of(node)
         before = self.latest.get(_task_of(node))
         if before and before.began_at and self._is_of(before, node):
             return  # The provider's call is being repeated.
+        steps = self._steps_on_machine(node, before)
+        if steps and tables:
+            steps = {name: replace(step, table=tables.get(name)) for name, step in steps.items()}
         made_from = MadeFrom(
             code=given.code,
             workdir=given.workdir,
@@ -135,7 +141,7 @@ class JobRecords:
             provider=node.record.desired.provider,
             other_commands=self._other_commands(node.record.desired),
             settings=_settings_at_start(node, life),
-            after=self._steps_on_machine(node, before),
+            after=steps,
             checkpoint=_continued_from(before, node, life),
         )
         job = replace(

@@ -42,6 +42,7 @@ _STEPS = {
     "not_done": "is not done",
     "other_tasks": "has other tasks now",
     "other_results": "has newer results",
+    "other_numbers": "has another table of results",
     "altered": "had edited or missing files",
     "stale": "is stale",
     "added": "was added to `after`",

@@ -5,6 +5,7 @@ Messages from other threads go through here into the driver's mailbox.
 
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
 from functools import partial
@@ -98,6 +99,7 @@ from cluster_reconciler.messages.ids import identity_in
 if TYPE_CHECKING:
     from cluster_reconciler.actors.runtime.monitors.room import RoomMonitor
     from cluster_reconciler.actors.runtime.monitors.withdrawals import Withdrawals
+    from cluster_reconciler.actors.runtime.results_files import ResultsFiles, TableSource
 
 if TYPE_CHECKING:  # Most runs write no trace.
     from cluster_reconciler.actors.trace.writer import TraceWriter
@@ -156,6 +158,7 @@ class Assembly:
     delivery: EventDelivery | None = None
     _room: "RoomMonitor | None" = None
     """The monitor that looks for room, from the first time that an entry of a list is watched."""
+    _results_files: "ResultsFiles | None" = None
 
     def __init__(
         self,
@@ -245,17 +248,29 @@ class Assembly:
         self._results: BackgroundQueue[ClusterEvent] = BackgroundQueue(
             "results", self._publish_when_stored, 1
         )
+        self.table_source: Future[TableSource] = Future()
         self._provenance.input_check = self.recorder.input_check
         self._executors.carry_out, self.actor.changed = self._carry_out, self._changed
 
     def _carry_out(self, provisioner: Provisioner, command: NodeManagerCommand) -> OperationOutcome:
         if type(command) is CreateLease and self._awaits_contact(provisioner, command):
             return CreateDeferred(POLL, command.price_max)
+        node = self.view.node(provisioner.identity.node)
+        if node and node.life and lifecycle_of(node).results_file:
+            command = self._tables().before_call(node, command)
         self.recorder.before_call(provisioner.identity.node, command)
         command = with_left_out(command, self.view.desired.shape)
         outcome = self._provenance.carry_out(provisioner, command)
         self.recorder.after_call(provisioner.identity.node, outcome)
         return outcome
+
+    def _tables(self) -> "ResultsFiles":
+        from cluster_reconciler.actors.runtime.results_files import ResultsFiles  # noqa: PLC0415
+
+        with self._lock:
+            if self._results_files is None:
+                self._results_files = ResultsFiles(self.view, self.recorder, self.table_source)
+            return self._results_files
 
     def _awaits_contact(self, provisioner: Provisioner, create: CreateLease) -> bool:
         """Return whether a new order must wait for its provider's answer.  Raises CallFailed."""

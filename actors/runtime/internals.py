@@ -1,7 +1,8 @@
 """Exposes the internals of a running cluster that the rest of the package needs."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from pathlib import Path
 from time import monotonic
 
 from msgspec import Struct
@@ -111,6 +112,13 @@ class ClusterInternals:
         This is True if the program did not choose the id, because it came from a shape file or a
         run name.
         """
+
+    def offer_tables(self, folder: Path, read: Callable[[Mapping[str, str | None]], bytes]) -> None:
+        """Say where the steps' `results_file` is kept, and which function returns its content.
+
+        Whoever writes the run's logs calls this once, since the table has their numbers.
+        """
+        self.assembly.table_source.set_result((folder, read))
 
     @property
     def generation(self) -> int:

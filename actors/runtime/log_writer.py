@@ -6,6 +6,7 @@ import tempfile
 import threading
 import weakref
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from pathlib import Path
 
@@ -51,7 +52,9 @@ class LogWriter:
         self._attempts: dict[str | None, int | None] = {}
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="journal", daemon=True)
+        self._scalars = ScalarsFollower(folder, self._internals.recorder, self._flush)
         self._internals.recorder.flush_logs = self._flush
+        self._internals.recorder.settle_numbers = partial(self._scalars.settle, is_last=True)
         self._internals.subscriptions.tap_output(self._add)
         self._internals.hooks.after_close.append(self._close)
 
@@ -90,7 +93,6 @@ class LogWriter:
         recorder = self._internals.recorder
         generation = self._internals.generation
         fault = None
-        scalars = ScalarsFollower(self._folder, recorder, self._flush)
         for tick in count(1):
             is_last = self._closed.wait(FLUSH_S)
             self._flush()
@@ -100,13 +102,13 @@ class LogWriter:
             if is_last:
                 break
             if tick % 5 == 0:
-                scalars.settle()
+                self._scalars.settle()
             if generation != self._internals.generation:
                 generation = self._internals.generation
                 nodes = self._internals.state().nodes
                 if not self._cluster.is_draining:
                     self._journal.prune(nodes)
-        scalars.settle(is_last=True)
+        self._scalars.settle(is_last=True)
         try:
             if warning := recorder.keep_logs():
                 logger.warning("{}", warning)

@@ -4,7 +4,7 @@ import os
 import socket
 import threading
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -35,7 +35,7 @@ from cluster_reconciler.actors.service.changes import file_edits, warm
 from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
 from cluster_reconciler.actors.service.changes.other_values import other_values
 from cluster_reconciler.actors.service.exec import ExecRouter
-from cluster_reconciler.actors.service.own_files import output_event
+from cluster_reconciler.actors.service.own_files import OwnRunFiles, output_event
 from cluster_reconciler.actors.service.phase import RunPhase, ServicePhase
 from cluster_reconciler.actors.service.run_results import RunResults
 from cluster_reconciler.actors.service.status_file import StatusFile
@@ -195,6 +195,9 @@ class ControlHandler:
         recorder.flush_logs = self._journal.flush
         scalars = ScalarsFollower(self._run.folder.path, recorder, self._journal.flush)
         self._scalars = scalars
+        recorder.settle_numbers = partial(scalars.settle, is_last=True)
+        read = partial(self._step_table, desired)
+        desired.cluster.internals.offer_tables(self._run.folder.path, read)
         self._started.set()
         began = monotonic()
         self._store_status()
@@ -203,6 +206,11 @@ class ControlHandler:
             thread = threading.Thread(target=work, name="journal", daemon=True)
             thread.start()
             self._threads.append(thread)
+
+    def _step_table(self, desired: DesiredShape, folders: Mapping[str, str | None]) -> bytes:
+        from cluster_reconciler.actors.service.step_table import step_table  # noqa: PLC0415  # slow
+
+        return step_table(OwnRunFiles(desired.cluster, desired.file, self._run.folder), folders)
 
     def leave(self) -> None:
         """Save a final status and stop serving the cluster.  Call this when the reconciler exits

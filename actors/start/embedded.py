@@ -3,7 +3,7 @@ program.
 """
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
@@ -342,6 +342,7 @@ class _Program:
         files.mode = self._mode
         if private:
             LogWriter(cluster, folder.path)
+            cluster.internals.offer_tables(folder.path, partial(_step_table, files))
         try:
             if self._store:
                 leaves_nodes = bool(self._unattended) or self._finishes
@@ -372,6 +373,12 @@ class _Program:
             with suppress(OSError):  # The archive has the logs too.
                 if warning := recorder.keep_logs():
                     logger.warning("{}", warning)
+
+
+def _step_table(files: OwnRunFiles, folders: Mapping[str, str | None]) -> bytes:
+    from cluster_reconciler.actors.service.step_table import step_table  # noqa: PLC0415  # slow
+
+    return step_table(files, folders)
 
 
 def _locked(run_id: RunId, name: str, program: str, *, takes_over: bool) -> StoredRun:

@@ -24,8 +24,10 @@ from cluster_reconciler.messages.records import (
     Fingerprints,
     JobRecord,
     MadeFrom,
+    PrintedNumbers,
     Settings,
     earlier_step,
+    table_digest,
     task_key,
 )
 from cluster_reconciler.messages.start_mode import Mode
@@ -655,3 +657,29 @@ def test_a_resuming_start_runs_a_chosen_success_and_the_steps_after_it():
     running = to_run(assessment, Mode.RESUME, rerun=to_rerun(assessment, {ONE}))
 
     assert running == {ONE: Along("trial", "chosen"), BEST: Along("trial", "after")}
+
+
+@pytest.mark.parametrize(
+    ("edit", "keys", "is_stale"),
+    [
+        ({"duration": 9.0, "cost": 1.0, "outputs": "elsewhere"}, Lifecycle(retries=1), False),
+        ({"printed": PrintedNumbers({"loss": (1.0, 0, 5)}, ("doubt",))}, None, False),
+        ({"printed": PrintedNumbers({"loss": ("nan", 1, 1)})}, Lifecycle(), True),
+        ({"numbers": {"accuracy": 0.5}}, Lifecycle(), True),
+        ({}, Lifecycle(scalars={"loss": "val {}"}), True),
+        ({}, Lifecycle(summary="other.json"), True),
+    ],
+)
+def test_a_step_with_a_table_depends_on_its_numbers_but_not_on_times_or_paths(edit, keys, is_stale):
+    run = Pipeline()
+    run.amend(ONE, printed=PrintedNumbers({"loss": (1, 1, 1)}))
+    table = table_digest((TWO, ONE), run.records, Lifecycle())
+    got = replace(earlier_step((ONE, TWO), run.records), table=table)
+    run.amend(BEST, made_from=made(after={"trial": got}))
+
+    run.amend(ONE, **edit)
+    run.wanted["trial"] = replace(run.wanted["trial"], lifecycle=keys)
+
+    assert run.verdict(BEST) == (stale(AfterStep("trial", "other_numbers")) if is_stale else Done())
+    assert run.runs(Mode.STALE) == ({BEST} if is_stale else set())
+    assert not run.runs(Mode.RESUME)

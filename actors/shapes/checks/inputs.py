@@ -79,8 +79,18 @@ def judge_inputs(document: Document, checked: Checked, *, takes_over: Callable[[
                 document.notice(key_path, f"expected {expected}, found {found_text}; {hint}")
             else:
                 document.fault(key_path, expected, found_text, hint=hint)
+    _judge_results_files(document, checked, takes_over)
     if sent:
         _judge_links(document, sent)
+
+
+def _judge_results_files(
+    document: Document, checked: Checked, takes_over: Callable[[], bool]
+) -> None:
+    if any(group.of_lifecycle("results_file") for group in checked.groups.values()):
+        from cluster_reconciler.actors.shapes.checks.results_file import judge_results_files
+
+        judge_results_files(document, checked, takes_over)
 
 
 def judge_requirements(

@@ -347,6 +347,15 @@ class GroupKeys(TypedDict, total=False):
             hint='such as inputs = { data = "~/sets/cifar" }',
         ),
     ]
+    results_file: Annotated[
+        PathText,
+        Key(
+            "A name in the working folder, under which the group gets the table of the jobs in "
+            "`after`, as `results --json` has it.",
+            to="boot.lifecycle.results_file",
+            hint='such as results_file = "trials.json"',
+        ),
+    ]
     task_inputs: Annotated[
         dict[str, str] | Mapping[str, PathText],
         Key(

@@ -242,6 +242,7 @@ def _is_plain_service(lifecycle: Lifecycle) -> bool:
         or lifecycle.inputs
         or lifecycle.outputs
         or lifecycle.row_files
+        or lifecycle.results_file
         or lifecycle.reuse
     )
 
@@ -259,6 +260,7 @@ def _with_local_paths(file: str, group: GroupTable, lifecycle: Lifecycle) -> Lif
         outputs_to=folder if lifecycle.outputs else "",
         inputs=resolved(lifecycle.inputs),
         task_inputs=resolved(lifecycle.task_inputs),
+        results_file=tidy_name(lifecycle.results_file) or lifecycle.results_file,
         matrix_files=group.matrix_files,
         matrix_table=group.matrix_table,
         row_files=tuple(sorted({*lifecycle.row_files})),

@@ -69,6 +69,7 @@ def _add_group(tables: Schema) -> None:
                 "inputs",
                 "task_inputs",
                 "row_files",
+                "results_file",
             } or not key.to.startswith("boot.")
             effect = _REPLACES if is_kept and name != "copy" else _RESTARTS
             schema["description"] = f"{schema['description']}  {effect}"

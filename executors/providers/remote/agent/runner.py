@@ -130,6 +130,8 @@ class Runner:
         join_after_of(options.join_after)
         if options.workdir and (options.copy or (spec.boot.lifecycle or Lifecycle()).inputs):
             raise ProviderError("nothing is copied into a workdir; remove it, or copy and inputs")
+        if options.workdir and (spec.boot.lifecycle or Lifecycle()).results_file:
+            raise ProviderError("nothing is copied into a workdir; remove it, or results_file")
         if options.workdir and not options.workdir.startswith(("/", "~")):
             raise ProviderError(f"workdir must begin with / or ~, found {options.workdir!r}")
         folder = options.copy
