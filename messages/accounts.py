@@ -7,6 +7,7 @@ from datetime import datetime, timedelta
 
 from msgspec import Struct
 
+from cluster_reconciler.messages.lifecycle import Pruned
 from cluster_reconciler.messages.records import JobRecord, Outcome
 
 
@@ -33,6 +34,7 @@ class JobAccount(Struct, frozen=True, kw_only=True, gc=False):
     checkpoint: str = ""
     checkpoint_at: datetime | None = None
     is_torn: bool = False
+    pruned: Pruned | None = None
 
     @property
     def result(self) -> str | None:
@@ -43,9 +45,10 @@ class JobAccount(Struct, frozen=True, kw_only=True, gc=False):
 def account_in(job: JobRecord, home: str) -> JobAccount:
     """Return the account that a record stores.  `home` is the folder that its paths start from."""
     is_undone = job.is_outdated and job.outcome == "failed"
+    cause = job.pruned.text if job.pruned else job.cause
     return JobAccount(
         outcome="stopped" if is_undone else job.outcome,
-        cause="" if is_undone else job.cause,
+        cause="" if is_undone else cause,
         attempt=job.attempt,
         provider=job.ran_on,
         exit_code=job.exit_code,
@@ -59,4 +62,5 @@ def account_in(job: JobRecord, home: str) -> JobAccount:
         checkpoint=job.checkpoint and f"{home}/{job.checkpoint}",
         checkpoint_at=job.checkpoint_at,
         is_torn=job.is_torn,
+        pruned=job.pruned,
     )

@@ -10,6 +10,7 @@ from typing import Literal, final
 from msgspec import Struct
 
 from cluster_reconciler.messages.ids import LogicalNodeId, NodeAttemptId, NodeGroupId, ProviderKind
+from cluster_reconciler.messages.lifecycle import Pruned
 from cluster_reconciler.messages.observations import NodeObservation
 from cluster_reconciler.messages.outcomes import ExecutorResult
 from cluster_reconciler.messages.shape import ClusterShape
@@ -89,6 +90,10 @@ class OrderNodes(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     """The node's number of restarts, which tells apart the processes of one `attempt`."""
     reason: str = ""
     """Why the node is "lost"."""
+    pruned: Pruned | None = None
+    """The cause of a "cancel" that prunes a trial.  It needs `attempt` and `life`."""
+    life: int | None = None
+    """The number of the life whose numbers have got the trial pruned."""
 
 
 @final

@@ -2,7 +2,7 @@
 
 `assess` compares what each result was made from with what its group would get now.  Staleness is
 always shown, but `to_run` repeats a stale task only on request.
-It never runs a cancelled task.
+It never runs a cancelled task, but repeats a pruned one as it would a success.
 
 This is outside `decider/` because `status` needs it, and importing that package loads all of it.
 """
@@ -237,7 +237,7 @@ def to_rerun(assessment: Assessment, chosen: Container[TaskKey]) -> Running:
     running: Running = {}
     renewed: set[str] = set()
     for name, group in assessment.groups.items():
-        tasks = [task for task in group.tasks if type(assessment.verdicts[task]) is not Cancelled]
+        tasks = [task for task in group.tasks if not _is_given_up(assessment.verdicts[task])]
         due: Running = {task: Along(name, "chosen") for task in tasks if task in chosen}
         for step in group.after:
             if step in renewed:
@@ -269,7 +269,7 @@ def to_run(
     running: dict[str, Running] = {}
     renewed: set[str] = set()
     for name, group in groups.items():
-        tasks = [task for task in group.tasks if type(verdicts[task]) is not Cancelled]
+        tasks = [task for task in group.tasks if not _is_given_up(verdicts[task])]
         due: Running = {task: None for task in tasks if is_due(verdicts[task], mode, groups)}
         if rerun:
             due |= {task: rerun[task] for task in tasks if task in rerun}
@@ -333,6 +333,8 @@ def _in_order(wanted: Mapping[str, Wanted]) -> dict[str, Wanted]:
 
 def is_due(verdict: Verdict, mode: Mode, groups: Mapping[str, Wanted]) -> bool:
     """Return whether a start in this mode runs a task for its own sake."""
+    if isinstance(verdict, Cancelled) and verdict.is_pruned and verdict.reasons:
+        verdict = Stale(verdict.reasons)
     if not isinstance(verdict, Stale):
         return isinstance(verdict, NotDone)
     if mode is Mode.STALE or DEALT_ANEW in verdict.reasons:
@@ -343,6 +345,10 @@ def is_due(verdict: Verdict, mode: Mode, groups: Mapping[str, Wanted]) -> bool:
         and groups[reason.group].is_matrix
         for reason in verdict.reasons
     )
+
+
+def _is_given_up(verdict: Verdict) -> bool:
+    return isinstance(verdict, Cancelled) and not verdict.is_pruned
 
 
 def _with_gang(tasks: Running, name: str, group: Wanted) -> Running:
@@ -658,7 +664,7 @@ def _verdicts(
             verdict = now.compare(made)
         reasons = verdict.reasons if isinstance(verdict, Stale) else ()
         if record.outcome == "cancelled":
-            yield task, Cancelled(reasons)
+            yield task, Cancelled(reasons, is_pruned=record.pruned is not None)
         elif record.outcome != "succeeded":
             yield task, NotDone(reasons)
         elif (condition := outputs.get(record.id, "intact")) in _ALTERED:

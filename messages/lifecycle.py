@@ -52,6 +52,45 @@ WRITTEN_OPTION = 'require_outputs = "written"'
 """The name of that setting in a provider's `boot_options`."""
 
 
+class Prune(Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
+    """Says by which number a sweep's poor trials are stopped.  Give `minimize` or `maximize`."""
+
+    after: int
+    """The step of the first rung.  Each further rung is at twice the step of the one before."""
+    minimize: str = ""
+    maximize: str = ""
+
+    @property
+    def number(self) -> str:
+        """Return the name of the number, as `results` shows it."""
+        return self.minimize or self.maximize
+
+
+class Pruned(Struct, frozen=True, gc=False):
+    """Says why a trial was pruned."""
+
+    number: str
+    step: int
+    """The step of the rung at which the trial was compared."""
+    value: float | None
+    """The trial's best value up to that rung, or None if it was NaN or infinite there."""
+    rank: int
+    """One more than the number of trials that were strictly better."""
+    among: int
+    """How many trials had reached the rung, including this one."""
+
+    @property
+    def text(self) -> str:
+        """Return the whole cause for people."""
+        return f"pruned {self.details}"
+
+    @property
+    def details(self) -> str:
+        """Return the comparison for people, such as "at step 100: loss 0.5, rank 3 of 4"."""
+        value = "not finite" if self.value is None else f"{self.value:.6g}"
+        return f"at step {self.step}: {self.number} {value}, rank {self.rank} of {self.among}"
+
+
 class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
     """The settings for a node's setup, restarts and outputs.  Durations may be given in seconds."""
 
@@ -122,6 +161,8 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
     """
     results_file: str = ""
     """The name in the working folder under which the node gets the table of its `after`."""
+    prune: Prune | None = None
+    """The rule by which the group's poor trials are stopped early."""
 
     def __hash__(self) -> int:
         """Hash only `retries`.  The default hash would fail on the dict `inputs`, and existing
@@ -289,6 +330,7 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
             final_exit_codes=(),
             require_outputs=False,
             max_failures=None,
+            prune=None,
             matrix_files=self.matrix_files and self.matrix_files.of_one_task(),
             matrix_table="",
             requirements="",

@@ -12,7 +12,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.messages.boot import BootSpec
-from cluster_reconciler.messages.lifecycle import Lifecycle
+from cluster_reconciler.messages.lifecycle import Lifecycle, Pruned
 from cluster_reconciler.messages.lives import Copy
 
 TaskKey = tuple[str, str | tuple[tuple[str, str], ...]]
@@ -171,6 +171,20 @@ class PrintedNumbers(Struct, frozen=True, omit_defaults=True, gc=False):
     """The reasons why they may not be exact."""
 
 
+RungValues = dict[int, float | None]
+"""A trial's value at each rung, by the rung's step.  None stands for NaN and the infinities."""
+
+
+class Rungs(Struct, frozen=True, omit_defaults=True, gc=False):
+    """The values by which `prune` compares one try of a trial with the other trials."""
+
+    basis: str
+    """A digest of the settings by which they were read.  After an edit they are read again."""
+    values: RungValues = {}
+    is_final: bool = False
+    """Whether they were read after the try had ended."""
+
+
 class JobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """What is known about one execution of a task.  Its texts hold no secrets."""
 
@@ -279,6 +293,12 @@ class JobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
 
     made_from: MadeFrom = MadeFrom()
 
+    rungs: Rungs | None = None
+    pruned: Pruned | None = None
+    """Why `prune` has cancelled the job, or None if it has not."""
+    is_exempt: bool = False
+    """Whether the user has started the job again after it was pruned."""
+
     @property
     def task(self) -> TaskKey:
         """Return the task's id, which is the same for every execution of that task."""
@@ -306,7 +326,8 @@ class JobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
 
     def uncancelled(self) -> "JobRecord":
         """Return a copy of this cancelled job's record, marked as failed or stopped again."""
-        return replace(self, outcome="failed" if self.cause else "stopped")
+        job = replace(self, pruned=None, is_exempt=self.is_exempt or self.pruned is not None)
+        return replace(job, outcome="failed" if self.cause else "stopped")
 
 
 def earlier_step(tasks: Iterable[TaskKey], records: Mapping[TaskKey, JobRecord]) -> EarlierStep:

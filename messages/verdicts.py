@@ -190,6 +190,8 @@ class Cancelled(Struct, frozen=True, gc=False, tag=True):
 
     reasons: tuple[Reason, ...] = ()
     """Why the numbers and outputs of its last try are out of date."""
+    is_pruned: bool = False
+    """Whether `prune` gave it up instead.  It then runs again whenever a success would."""
 
 
 Verdict = Done | Stale | NotDone | Cancelled

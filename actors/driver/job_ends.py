@@ -156,7 +156,7 @@ class JobEnds:
             EventKind.RESULT,
             name,
             NodeAttemptId(account.attempt) or None,
-            f"result: {account.outcome}",
+            "result: pruned" if account.pruned else f"result: {account.outcome}",
             cause=account.cause,
             result=account.outcome,
             exit_code=account.exit_code,

@@ -103,6 +103,41 @@ class _Progress(Struct):
             for scanner in self.scanner, *self.former:
                 scanner.restart()
 
+    def read_on(self, reader: OutputReader, last: tuple[int, int]) -> bool:
+        """Scan the new lines up to the start `last`, and return whether anything is new."""
+        has_news = self.start != last
+        for line in reader.after("", self.bookmark, last[0]):
+            has_news = True
+            start = line.attempt, line.life
+            if start < self.start:  # A replaced machine has delivered its last lines late.
+                continue
+            self.reach(start)
+            text = line.text.removesuffix(REDRAWN)
+            for scanner in self.scanner, *self.former:
+                if line.missing or _LOSS.match(text):
+                    scanner.lose_lines()
+                elif scanner.take(text, is_unfinished=text != line.text):
+                    self.at = line.at
+        self.reach(last)
+        return has_news
+
+
+class PrintedReader:
+    """Reads a job's numbers again and again, and keeps its progress in memory."""
+
+    def __init__(self, log: Path, scanner: Scanner) -> None:
+        self._reader = OutputReader(log)
+        self._reader.elsewhere[""] = log
+        self._progress = _Progress(scanner)
+
+    def read(self, attempt: int) -> Printed | None:
+        """Return the numbers of the latest try in `attempt`, or None if that has no log."""
+        starts = [start for start in self._reader.starts("") if start[0] == attempt]
+        if not starts:
+            return None
+        self._progress.read_on(self._reader, starts[-1])
+        return Printed(self._progress.scanner.series(), at=self._progress.at)
+
 
 def read_printed(
     log: Path,
@@ -137,19 +172,7 @@ def read_printed(
         progress = saved
     else:
         progress.former = _former(patterns, saved, began_with)
-    has_news = progress is not saved or progress.start != starts[-1]
-    for line in reader.after("", progress.bookmark, starts[-1][0]):
-        has_news, start = True, (line.attempt, line.life)
-        if start < progress.start:  # A replaced machine has delivered its last lines late.
-            continue
-        progress.reach(start)
-        text = line.text.removesuffix(REDRAWN)
-        for scanner in progress.scanner, *progress.former:
-            if line.missing or _LOSS.match(text):
-                scanner.lose_lines()
-            elif scanner.take(text, is_unfinished=text != line.text):
-                progress.at = line.at
-    progress.reach(starts[-1])
+    has_news = progress.read_on(reader, starts[-1]) or progress is not saved
     if has_succeeded and progress.success != progress.start:
         has_news, progress.success = True, progress.start
     if saves and has_news:

@@ -27,8 +27,9 @@ def version_of(about: os.stat_result) -> tuple[int, ...]:
 class FileReader:
     """Keeps the numbers of one file, and parses only what was appended since the last read."""
 
-    def __init__(self, path: str, *, may_hold_old_rows: bool) -> None:
+    def __init__(self, path: str, *, may_hold_old_rows: bool, first_rung: int = 0) -> None:
         self._path, self._may_hold_old_rows = path, may_hold_old_rows
+        self._first_rung = first_rung
         self._version: tuple[int, ...] = (0, 0)
         self._log: ScalarLog | None = None
         self._sample = b""
@@ -55,7 +56,8 @@ class FileReader:
         # Lightning rewrites its CSV in place when a column is added.
         if log is None or _sample_of(file, log.offset) != self._sample:
             kind = format_of(self._path, file)
-            log = kind(Numbers(may_hold_old_rows=self._may_hold_old_rows)) if kind else None
+            empty = Numbers(may_hold_old_rows=self._may_hold_old_rows, first_rung=self._first_rung)
+            log = kind(empty) if kind else None
         self._log = log
         if log:
             log.read(file, size, most, is_growing=is_growing)
@@ -65,7 +67,7 @@ class FileReader:
         elif size > min(most, DOCUMENT_MAX):
             raise Unusable(f"is larger than {min(most, DOCUMENT_MAX) / 1e6:.3g} MB")
         else:
-            self.numbers = read_document(os.pread(file.fileno(), size, 0))
+            self.numbers = read_document(os.pread(file.fileno(), size, 0), self._first_rung)
             self.faults = (self.numbers.stopped_columns(),)
 
 
@@ -121,7 +123,7 @@ def merged(files: Mapping[str, Numbers]) -> tuple[dict[str, Cell], dict[str, Ser
                     parts, note = [], f"{path} starts {name} over, so earlier files are left out"
                 parts.append((part, has_steps))
             if parts:
-                series[column] = _joined(parts)
+                series[column] = _joined(parts, last.collector.first_rung)
     if series and any(map(is_event_file, files)):
         cells = {"step": max(curve.steps[-1] for curve in series.values()), **cells}
     return cells, series, note
@@ -149,14 +151,14 @@ def _columns(name: str, paths: list[str]) -> dict[str, list[str]]:
     return columns
 
 
-def _joined(parts: Sequence[tuple[Series, bool]]) -> Series:
+def _joined(parts: Sequence[tuple[Series, bool]], first_rung: int) -> Series:
     """Join the series of consecutive files, given as (series, whether its file has steps).
 
     The points of a file without steps are numbered on from the previous file.
     """
     if len(parts) == 1:
         return parts[0][0]
-    collector, following = Collector(), 0.0
+    collector, following = Collector(first_rung=first_rung), 0.0
     for part, has_steps in parts:
         offset = 0 if has_steps else int(following)
         for step, value in zip(part.steps, part.values, strict=True):

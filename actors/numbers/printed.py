@@ -117,20 +117,22 @@ class Scanner(Struct):
     history: _History | None = None
     earlier: _History | None = None
     """The previous try's numbers, until the first step shows whether this try continues them."""
+    first_rung: int = 0
+    """See `Collector.first_rung`."""
 
     def restart(self) -> None:
         """Begin a new try of the job's command."""
         old = self.history
         if old and (old.step is not None or (self.earlier is None and self.series())):
             self.earlier = old
-        self.history = _History()
+        self.history = None
 
     def lose_lines(self) -> None:
         """Note that the log lacks lines at this point."""
         self._history().unconfirmed = {*self.patterns}
 
     def _history(self) -> _History:
-        self.history = self.history or _History()
+        self.history = self.history or _History(Collector(first_rung=self.first_rung))
         return self.history
 
     def take(self, line: str, *, is_unfinished: bool = False) -> bool:

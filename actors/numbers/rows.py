@@ -57,20 +57,22 @@ class _StoppedColumns:
 class Numbers:
     """Holds what was read from one file: the last value of each name, and its series."""
 
-    def __init__(self, *, may_hold_old_rows: bool = False) -> None:
+    def __init__(self, *, may_hold_old_rows: bool = False, first_rung: int = 0) -> None:
         """Pass `may_hold_old_rows` if the job may have appended to a file of an earlier run.
 
-        The rows so far are then dropped whenever the steps start over.
+        The rows so far are then dropped whenever the steps start over.  `Collector` explains
+        `first_rung`.
         """
         self.has_rows = True
         """Says whether the file is a log of rows or events, rather than one JSON object."""
         self._may_hold_old_rows = may_hold_old_rows
+        self._first_rung = first_rung
         self.forget("")
 
     def forget(self, note: str) -> None:
         """Drop all values that were added so far.  `note` tells the user why."""
         self.cells: dict[str, Cell] = {}
-        self.collector = Collector()
+        self.collector = Collector(first_rung=self._first_rung)
         self.has_steps = False
         self._note = note
         self._stopped: _StoppedColumns | None = None
@@ -168,7 +170,7 @@ class Numbers:
         self.add_row(row, prefix)
 
 
-def read_document(content: bytes) -> Numbers:
+def read_document(content: bytes, first_rung: int = 0) -> Numbers:
     """Read a JSON object, or a list of objects.  Raises Unusable."""
     try:
         tree = json.loads(content, parse_int=_integer)
@@ -176,7 +178,7 @@ def read_document(content: bytes) -> Numbers:
         raise Unusable(_TOO_DEEP) from None
     except ValueError as error:
         raise Unusable(f"is no JSON: {error}" if content.strip() else "is empty") from None
-    numbers = Numbers()
+    numbers = Numbers(first_rung=first_rung)
     if isinstance(tree, list) and tree and all(isinstance(row, dict) for row in tree):
         for row in tree:
             numbers.add_object(row)

@@ -1,6 +1,7 @@
 """Collects the values that a job reports over time, in bounded memory."""
 
 from bisect import bisect_left
+from itertools import groupby
 from math import isfinite, isnan, nan
 
 from msgspec import Struct
@@ -33,6 +34,7 @@ class _Growing(Struct):
     stride: int = 1
     skipped: int = 0
     frozen: Series | None = None
+    first_rung: int = 0
 
     def add(self, step: float | None, value: float) -> None:
         steps, values = self.steps, self.values
@@ -49,11 +51,29 @@ class _Growing(Struct):
             self.skipped = (self.skipped + 1) % self.stride
         steps.append(step)
         values.append(value)
-        if len(steps) > POINTS_MAX:
+        if len(steps) > POINTS_MAX and self.first_rung:
+            self._thin_between_rungs()
+        elif len(steps) > POINTS_MAX:
             del steps[1:-1:2], values[1:-1:2]
             self.skipped += self.stride * bool(self.skipped)
             self.stride *= 2
         self.widen(value, value)
+
+    def _thin_between_rungs(self) -> None:
+        """Keep the latest point, and the first, lowest and highest one from each rung on."""
+        steps = self.steps
+        values = self.values
+
+        def rungs_reached(index: int) -> int:
+            return int(max(0, steps[index]) // self.first_rung).bit_length()
+
+        kept = {len(steps) - 1}
+        for _, group in groupby(range(len(steps)), rungs_reached):
+            indexes = [*group]
+            finite = sorted((i for i in indexes if isfinite(values[i])), key=values.__getitem__)
+            kept.update(indexes[:1], finite[:1], finite[-1:])
+        self.steps = [steps[index] for index in sorted(kept)]
+        self.values = [values[index] for index in sorted(kept)]
 
     def widen(self, low: float, high: float) -> None:
         if low < self.min or isnan(self.min):
@@ -73,6 +93,8 @@ class Collector(Struct):
     """Builds a job's series from its points.  It can be serialized.  Calls must not overlap."""
 
     _growing: dict[str, _Growing] = {}
+    first_rung: int = 0
+    """The `after` of `prune`, if thinning must keep the points that decide at its rungs."""
 
     def __contains__(self, name: str) -> bool:
         """Return whether the series `name` has a point."""
@@ -88,7 +110,7 @@ class Collector(Struct):
         if growing is None:
             if len(self._growing) >= NAMES_MAX:
                 return
-            growing = self._growing[name] = _Growing()
+            growing = self._growing[name] = _Growing(first_rung=self.first_rung)
         growing.add(step, value)
 
     def series(self) -> dict[str, Series]:

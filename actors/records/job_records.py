@@ -40,6 +40,7 @@ from cluster_reconciler.messages.records import (
     JobRecord,
     MadeFrom,
     PrintedNumbers,
+    Rungs,
     Settings,
     TableDigest,
     TaskKey,
@@ -204,6 +205,12 @@ class JobRecords:
         if (now.id, now.attempt, now.life) == (job.id, job.attempt, job.life):
             self.put(replace(now, printed=printed))
 
+    def add_rungs(self, job: JobRecord, rungs: Rungs) -> None:
+        """Add a trial's values at the rungs to its record, unless the job has since restarted."""
+        now = self.latest[job.task]
+        if (now.id, now.attempt, now.life) == (job.id, job.attempt, job.life):
+            self.put(replace(now, rungs=rungs))
+
     def observe(
         self,
         nodes: Iterable[tuple[ManagedNode, float | None]],
@@ -316,14 +323,14 @@ class JobRecords:
         for job in [job for job in self.latest.values() if job.outcome == "cancelled"]:
             spec = desired.nodes.get(LogicalNodeId(job.node))
             if spec is not None and spec.values == job.values:
-                self.put(job.uncancelled())
+                self.put(replace(job.uncancelled(), is_exempt=job.node in desired.shape.exempt))
         for name in filter(desired.is_cancelled, desired.stopped):
             spec = desired.stopped[name]
             blank = self._blank(spec.group_id, name, spec.values)
             job = self.latest.get(blank.task, blank)
             if job.outcome == "succeeded":  # It was to run again.
                 job = replace(blank, attempt=job.attempt, replaces=job.id)
-            self.put(job.cancelled())
+            self.put(replace(job.cancelled(), pruned=desired.shape.pruned.get(name)))
 
     def withdraw(self, spec: LogicalNodeSpec) -> None:
         """Record that a job's result no longer counts, because the job will run from scratch."""
@@ -455,6 +462,7 @@ class JobRecords:
             is_retry_in_place=self._is_retry_in_place(node, life, before),
             began_at=life.began_at and self._to_wall_time(life.began_at),
             made_from=made_from,
+            is_exempt=spec.logical_node_id in self.desired.shape.exempt,
         )
 
     def _is_retry_in_place(self, node: ManagedNode, life: Life, before: JobRecord | None) -> bool:

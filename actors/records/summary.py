@@ -51,7 +51,9 @@ class Summary(Struct, frozen=True):
 class SummaryReader:
     """Reads one job's summary repeatedly, and parses only what is new.  Calls must not overlap."""
 
-    def __init__(self) -> None:
+    def __init__(self, first_rung: int = 0) -> None:
+        """Pass the `after` of `prune` to get series that are exact at its rungs."""
+        self._first_rung = first_rung
         self._files: dict[str, FileReader] = {}
         self._key: object = None
         self._may_hold_old_rows = False
@@ -96,6 +98,13 @@ class SummaryReader:
         """Return whether any file of the last read has rows or events, unlike a JSON object."""
         return any(file.numbers.has_rows for file in self._files.values())
 
+    def has_steps(self, name: str) -> bool:
+        """Return whether the points of the series `name` have steps, and are not just counted."""
+        read = [file.numbers for file in self._files.values()]
+        # A column that `merged` has named after its file is in no collector.
+        holders = [numbers for numbers in read if name in numbers.collector] or read
+        return all(numbers.has_steps for numbers in holders)
+
     def _parse(
         self,
         folder: str,
@@ -125,7 +134,9 @@ class SummaryReader:
             except Unusable as error:
                 faults.append(f"{name} {error}")
                 continue
-            file = known.get(path) or FileReader(path, may_hold_old_rows=self._may_hold_old_rows)
+            file = known.get(path) or FileReader(
+                path, may_hold_old_rows=self._may_hold_old_rows, first_rung=self._first_rung
+            )
             file.read(found[name], most, is_growing=is_growing)
             self._files[path] = file
             numbers[name] = file.numbers

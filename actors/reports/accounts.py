@@ -51,6 +51,7 @@ def account_of(node: ManagedNode, result: Result | None) -> JobAccount:
         checkpoint=life.saved_to,
         checkpoint_at=life.saved_at,
         is_torn=life.is_torn,
+        pruned=result.pruned if result else None,
     )
 
 
@@ -92,6 +93,8 @@ def _has_finished_well(node: ManagedNode) -> bool:
 
 
 def _cause_text(result: Result | None) -> str:
+    if result and result.pruned:
+        return result.pruned.text
     if result is None or result.cause is None:
         return ""
     if isinstance(result.cause, NotFetched):

@@ -463,6 +463,11 @@ def state_word(node: NodeStatus) -> str:
     return "restarting" if node.restarts or is_replaced else "starting"
 
 
+def shown_state(node: NodeStatus) -> str:
+    """Return the `state_word` for people, which for a pruned trial is "pruned"."""
+    return "pruned" if node.pruned else state_word(node)
+
+
 def waits_for(node: NodeStatus) -> str:
     """Return what the node is waiting for, worded for the user, or "" if it is not waiting.
 

@@ -16,7 +16,7 @@ from cluster_reconciler.actors.reports.provider_changes import (
     why_set_aside,
 )
 from cluster_reconciler.decider import ManagedNode, notices
-from cluster_reconciler.messages import OrderNodes
+from cluster_reconciler.messages import LogicalNodeId, NodeAttemptId, OrderNodes
 from cluster_reconciler.messages.codes import Step
 from cluster_reconciler.messages.text import listed
 
@@ -35,7 +35,12 @@ def cluster_events(notice: notices.ClusterNotice, at: datetime) -> list[ClusterE
         news: News | None = News(EventKind.GENERATION, _why_shape_changed(notice))
     else:
         news = _from_policy(notice, at)
-    return [] if news is None else [ClusterEvent(at, news.kind, None, None, news.text)]
+    events = [] if news is None else [ClusterEvent(at, news.kind, None, None, news.text)]
+    if isinstance(notice, notices.Ordered) and (cause := notice.order.pruned):
+        name = LogicalNodeId(notice.order.names[0])
+        attempt = NodeAttemptId(notice.order.attempt or 0)
+        events.append(ClusterEvent(at, EventKind.PROGRESS, name, attempt, cause.text))
+    return events
 
 
 def _about_node(notice: notices.NodeNotice) -> str:
@@ -103,6 +108,8 @@ def _why_shape_changed(notice: notices.ShapeNotice) -> str:
 def _order_text(order: OrderNodes) -> str:
     names = listed(order.names)
     match order.verb:
+        case "cancel" if order.pruned:
+            return f"pruning {names}"
         case "spare":
             return "asked to let the jobs finish as they began"
         case "close":

@@ -143,7 +143,9 @@ def verdicts_text(verdicts: Iterable[tuple[Verdict, Outcome | None]]) -> str:
 
     Each verdict comes with the outcome of the task's last job, if there was any.
     """
-    counts = dict.fromkeys(("done", "stale", "cancelled", *_NOT_DONE.values(), "not run"), 0)
+    counts = dict.fromkeys(
+        ("done", "stale", "pruned", "cancelled", *_NOT_DONE.values(), "not run"), 0
+    )
     remarks: dict[str, None] = {}
     reasons: list[Reason] = []
     for (verdict, outcome), count in Counter(verdicts).items():
@@ -154,7 +156,7 @@ def verdicts_text(verdicts: Iterable[tuple[Verdict, Outcome | None]]) -> str:
             counts["stale"] += count
             reasons += verdict.reasons
         elif isinstance(verdict, Cancelled):
-            counts["cancelled"] += count
+            counts["pruned" if verdict.is_pruned else "cancelled"] += count
         else:
             counts[_NOT_DONE.get(outcome or "", "not run")] += count
     why = {"done": some([*remarks], NAMED_MAX, "; "), "stale": reasons_text(reasons)}

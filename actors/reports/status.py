@@ -64,6 +64,7 @@ from cluster_reconciler.messages import (
     WaitKind,
 )
 from cluster_reconciler.messages.addresses import natural_order
+from cluster_reconciler.messages.lifecycle import Pruned
 from cluster_reconciler.messages.pools import is_pool
 from cluster_reconciler.messages.provider_lists import FailoverStatus
 
@@ -213,6 +214,8 @@ class NodeStatus(Struct, frozen=True, gc=False):
     """Whether the node's wait in a scheduler's queue may last until the user acts."""
     failover: FailoverStatus | None = None
     """Where a task of a list has used up its tries, and what may follow.  A success clears it."""
+    pruned: Pruned | None = None
+    """Why `prune` has stopped the trial, whose `result` is then "cancelled"."""
 
 
 class StatusCounts(Struct, frozen=True, gc=False):
@@ -550,6 +553,7 @@ def _stopped(
 ) -> NodeStatus:
     spec = desired.stopped[node_id]
     absent, lifecycle = _missing(spec, note, now, False), spec.boot.lifecycle
+    pruned = desired.shape.pruned.get(node_id)
     return replace(
         absent,
         desired=False,
@@ -560,6 +564,8 @@ def _stopped(
         is_job=lifecycle is not None and lifecycle.is_job and not is_pool(spec),
         is_pool=is_pool(spec),
         result="cancelled" if desired.is_cancelled(node_id) else None,
+        verdict=pruned.text if pruned else None,
+        pruned=pruned,
     )
 
 

@@ -20,7 +20,7 @@ from cluster_reconciler.actors.system.text import counted
 from cluster_reconciler.executors.origins import EARLIER
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import ClusterShape
-from cluster_reconciler.messages.freshness import wanted_in
+from cluster_reconciler.messages.freshness import Running, wanted_in
 from cluster_reconciler.messages.lifecycle import folder_name
 from cluster_reconciler.messages.records import JobRecord, TaskKey
 from cluster_reconciler.messages.start_mode import Mode
@@ -77,7 +77,7 @@ def summary_lines(progress: Progress, mode: Mode, wording: Wording) -> Iterator[
     if stale := len(progress.to_run(Mode.STALE)):
         count += f"; {wording[Mode.STALE]} would run {stale}"
     yield count
-    yield from _cancelled_lines(progress)
+    yield from _cancelled_lines(progress, running)
     yield from _unchecked_lines(progress, mode)
 
 
@@ -94,12 +94,14 @@ def repeat_lines(progress: Progress, mode: Mode, wording: Wording) -> Iterator[s
         yield f"it repeats {described(repeated, 'stale job')}"
     if repeated := [task for task in _tasks_that_are(Done, progress) if task in running]:
         yield f"it repeats {described(repeated, 'done job')}"
+    if repeated := [task for task in _tasks_that_are(Cancelled, progress) if task in running]:
+        yield f"it repeats {described(repeated, 'pruned job')}"
     if later := progress.in_doubt(mode):
         jobs = counted(len(later), "later job")
         yield f"if that gives other files than before, it repeats {jobs}: {_names(progress, later)}"
     if kept := [task for task in stale if task not in running]:
         yield f"it keeps {described(kept, 'stale job')}; {wording[Mode.STALE]} repeats such jobs"
-    yield from _cancelled_lines(progress)
+    yield from _cancelled_lines(progress, running)
 
 
 def plain_start_warnings(loaded: LoadedShape, wording: Wording) -> Iterator[str]:
@@ -109,10 +111,12 @@ def plain_start_warnings(loaded: LoadedShape, wording: Wording) -> Iterator[str]
     history = history_of(loaded)
     records = standing_in(history.starts).records
     tasks = (task for group in wanted_in(loaded.shape).values() for task in group.tasks)
-    outcomes = [records[task].outcome for task in tasks if task in records]
+    jobs = filter(None, map(records.get, tasks))
+    outcomes = ["pruned" if job.pruned else job.outcome for job in jobs]
     resume = wording[Mode.RESUME]
-    if cancelled := outcomes.count("cancelled"):
-        yield f"this start runs {counted(cancelled, 'cancelled task')} again; {resume} does not"
+    for word in ("cancelled", "pruned"):
+        if count := outcomes.count(word):
+            yield f"this start runs {counted(count, f'{word} task')} again; {resume} does not"
     if done := outcomes.count("succeeded"):
         yield (
             f"this start repeats {counted(done, 'task')} that had finished; {resume} runs only "
@@ -252,9 +256,13 @@ def _unchecked_lines(progress: Progress, mode: Mode) -> Iterator[str]:
         yield "to have a file or folder checked that a job reads, list it in the group's `inputs`"
 
 
-def _cancelled_lines(progress: Progress) -> Iterator[str]:
-    if tasks := _tasks_that_are(Cancelled, progress):
-        jobs = counted(len(tasks), "cancelled job")
+def _cancelled_lines(progress: Progress, running: Running) -> Iterator[str]:
+    left_out: dict[str, list[TaskKey]] = {}
+    for task, verdict in progress.assessment.verdicts.items():
+        if isinstance(verdict, Cancelled) and task not in running:
+            left_out.setdefault("pruned" if verdict.is_pruned else "cancelled", []).append(task)
+    for word, tasks in left_out.items():
+        jobs = counted(len(tasks), f"{word} job")
         yield f"it leaves out {jobs}: {_names(progress, tasks)}; `start` undoes that"
 
 

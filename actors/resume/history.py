@@ -165,4 +165,4 @@ def _false_starts_in(start: RecordedStart) -> set[TaskKey]:
 def _has_left_something(job: JobRecord) -> bool:
     """Return whether the job has a result, saved files, or superseded an earlier success."""
     is_final = job.outcome in {"succeeded", "failed", "cancelled"}
-    return is_final or bool(job.outputs or job.checkpoint or job.replaces)
+    return is_final or bool(job.outputs or job.checkpoint or job.replaces or job.is_exempt)

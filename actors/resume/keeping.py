@@ -94,10 +94,11 @@ def keep(facts: EarlierWork, at: datetime) -> Keeping:
     desired = expand_shape(replace(facts.shape, pinned=()))
     specs = desired.nodes | _removed(desired)
     stored = _with_jobs(stored, _ended_jobs(kept, specs, desired, facts, at))
-    cancelled = [node for node, offer in kept.items() if offer.job.outcome == "cancelled"]
+    cancelled = [offer.job for offer in kept.values() if offer.job.outcome == "cancelled"]
     stored = with_cancelled(stored, cancelled)
     if facts.mode in {Mode.RESUME, Mode.STALE}:  # In the other modes, an edit repeats successes.
         stored = _with_unseen_ends(stored, specs | desired.stopped, desired)
+        stored = replace(stored, shape=without_pruning(stored.shape, facts.afresh))
         stored = _with_reruns(stored, facts)
     return Keeping(stored, kept)
 
@@ -107,10 +108,26 @@ def empty_store(shape: ClusterShape) -> Stored:
     return Stored(expand_shape(replace(shape, pinned=())).shape)
 
 
-def with_cancelled(stored: Stored, jobs: Collection[str]) -> Stored:
+def with_cancelled(stored: Stored, jobs: Collection[JobRecord]) -> Stored:
     """Return the saved state with these jobs cancelled too."""
-    shape = replace(stored.shape, cancelled=(*stored.shape.cancelled, *jobs))
+    cancelled = (*stored.shape.cancelled, *(job.node for job in jobs))
+    pruned = {LogicalNodeId(job.node): job.pruned for job in jobs if job.pruned}
+    shape = replace(stored.shape, cancelled=cancelled, pruned=stored.shape.pruned | pruned)
     return replace(stored, shape=shape.canonical()) if jobs else stored
+
+
+def without_pruning(shape: ClusterShape, afresh: frozenset[str]) -> ClusterShape:
+    """Return the shape in which the trials that run from scratch were never pruned."""
+    pruned = afresh.intersection(shape.pruned)
+    if not pruned and afresh.isdisjoint(shape.exempt):
+        return shape
+    return replace(
+        shape,
+        stopped=tuple(node for node in shape.stopped if node not in pruned),
+        cancelled=tuple(node for node in shape.cancelled if node not in pruned),
+        pruned={node: cause for node, cause in shape.pruned.items() if node not in pruned},
+        exempt=tuple(node for node in shape.exempt if node not in afresh),
+    )
 
 
 def _counts(offer: OfferedJob, entry: StoredAttempt | None, facts: EarlierWork) -> bool:

@@ -159,7 +159,7 @@ class _Recovery(Struct, frozen=True):
     keeping: Keeping
     proven: dict[str, int]
     """The newest attempt of each node whose success an up-to-date store would know."""
-    cancelled: list[str]
+    cancelled: list[JobRecord]
     has_added_rows: bool
     start: StartRecord | None
 
@@ -217,7 +217,7 @@ def _recover(
     return _Recovery(
         keeping=keep(facts, datetime.now(UTC)),
         proven=proven,
-        cancelled=[job.node for job in recorded if job.outcome == "cancelled"],
+        cancelled=[job for job in recorded if job.outcome == "cancelled"],
         has_added_rows=any(base.shape.added_rows().values()),
         start=start,
     )

@@ -120,7 +120,8 @@ class Progress(Struct, frozen=True):
     def reasons(self, task: TaskKey, running: Running) -> tuple[Reason | Along, ...]:
         """Return why the task's result is out of date, and which group, if any, forces a rerun."""
         verdict, cause = self.assessment.verdicts[task], running.get(task)
-        own = () if isinstance(verdict, Done | Cancelled) else verdict.reasons
+        is_left_out = isinstance(verdict, Cancelled) and task not in running
+        own = () if isinstance(verdict, Done) or is_left_out else verdict.reasons
         return (*own, cause) if cause else own
 
     def from_scratch(self, mode: Mode) -> list[str]:

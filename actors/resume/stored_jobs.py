@@ -16,7 +16,7 @@ from cluster_reconciler.actors.records.format import StartRecord
 from cluster_reconciler.actors.records.homes import homes_of
 from cluster_reconciler.actors.records.writer import RecordFile, noted_start
 from cluster_reconciler.actors.resume import advice, gathering
-from cluster_reconciler.actors.resume.keeping import EarlierWork, StoreTrust, keep
+from cluster_reconciler.actors.resume.keeping import EarlierWork, StoreTrust, keep, without_pruning
 from cluster_reconciler.actors.resume.kept_files import KeptFiles
 from cluster_reconciler.actors.resume.progress import Inform, Progress, project_folder
 from cluster_reconciler.actors.resume.refusals import refuse_without_inputs
@@ -125,7 +125,7 @@ def _take_over(
         inform(advice.returning_line(len(records)))
     for line in advice.takeover_lines(progress, stored, mode, wording):
         inform(line)
-    return loaded.shape
+    return without_pruning(loaded.shape, facts.afresh)
 
 
 def _renew_images(folder: RunFolder, progress: Progress) -> None:

@@ -97,6 +97,7 @@ from cluster_reconciler.messages import (
 from cluster_reconciler.messages.ids import identity_in
 
 if TYPE_CHECKING:
+    from cluster_reconciler.actors.runtime.monitors.pruning import Pruning
     from cluster_reconciler.actors.runtime.monitors.room import RoomMonitor
     from cluster_reconciler.actors.runtime.monitors.withdrawals import Withdrawals
     from cluster_reconciler.actors.runtime.results_files import ResultsFiles, TableSource
@@ -245,6 +246,8 @@ class Assembly:
             linking,
         )
         self._live = RunLiveFiles(self._providers, self.view, self._wall.moment)
+        self._pruning: Pruning | None = None
+        self._shape_without_prune: ClusterShape | None = None
         self._results: BackgroundQueue[ClusterEvent] = BackgroundQueue(
             "results", self._publish_when_stored, 1
         )
@@ -285,8 +288,22 @@ class Assembly:
     def _changed(self, touched: set[LogicalNodeId]) -> None:
         self.recorder.look(touched)  # First, because the store may forget what has changed.
         self._live.look(touched)
+        self._prune_if_wanted()
         if self._writer is not None:
             self._writer.look(touched)
+
+    def _prune_if_wanted(self) -> None:
+        """Start the monitor for `prune` once a shape has that key."""
+        shape = self.view.desired.shape
+        if self._pruning is not None or shape is self._shape_without_prune:
+            return
+        if not any(group.boot.lifecycle and group.boot.lifecycle.prune for group in shape.groups):
+            self._shape_without_prune = shape
+            return
+        from cluster_reconciler.actors.runtime.monitors import pruning  # noqa: PLC0415  # slow
+
+        self._pruning = pruning.Pruning(self.view, self.recorder, self.actor.tell, self._warn)
+        self._pruning.start()
 
     def _open_trace(self, shape: ClusterShape, now: datetime) -> "TraceWriter | None":
         settings, resumed = self._settings, self._takeover.resumed
@@ -372,6 +389,7 @@ class Assembly:
                 self._warn(text, text)
             self._writer.start()
         self._live.look(self.view.nodes())
+        self._prune_if_wanted()
         self.actor.start_contained()
         for check in self._lease_checks.values():
             check.start()
@@ -659,6 +677,7 @@ class Assembly:
         steps: list[Callable[[], object]] = [
             self._closed.set,
             lambda: self._room.close() if self._room else None,
+            lambda: self._pruning.close() if self._pruning else None,
             self._live.close,
             close_recorder,
             self.copies.close,

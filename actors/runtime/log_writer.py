@@ -55,6 +55,7 @@ class LogWriter:
         self._scalars = ScalarsFollower(folder, self._internals.recorder, self._flush)
         self._internals.recorder.flush_logs = self._flush
         self._internals.recorder.settle_numbers = partial(self._scalars.settle, is_last=True)
+        self._internals.recorder.run_folder = folder
         self._internals.subscriptions.tap_output(self._add)
         self._internals.hooks.after_close.append(self._close)
 

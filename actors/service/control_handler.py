@@ -193,6 +193,7 @@ class ControlHandler:
         self._desired, self._events = desired, events
         recorder = desired.cluster.internals.recorder
         recorder.flush_logs = self._journal.flush
+        recorder.run_folder = self._run.folder.path
         scalars = ScalarsFollower(self._run.folder.path, recorder, self._journal.flush)
         self._scalars = scalars
         recorder.settle_numbers = partial(scalars.settle, is_last=True)

@@ -22,6 +22,7 @@ from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.state import ManagedNode, lifecycle_of
 from cluster_reconciler.decider.tries import is_exhausted
 from cluster_reconciler.messages import Fetched, LogicalNodeId, NodeGroupId, NotFetched
+from cluster_reconciler.messages.lifecycle import Pruned
 
 
 class Result(Struct, frozen=True, gc=False):
@@ -32,6 +33,7 @@ class Result(Struct, frozen=True, gc=False):
     outcome: JobResult
     cause: str | NotFetched | None = None
     """The reason why the job's command has failed, or else why its outputs are lost."""
+    pruned: Pruned | None = None
 
 
 _SUCCESS = Result(JobResult.SUCCEEDED)
@@ -72,7 +74,8 @@ def results_of(
         if (life := node.life) is None:
             continue
         if desired.is_cancelled(name := node.record.logical_node_id):
-            cancelled[name] = Result(JobResult.CANCELLED, result_of(life).cause)
+            pruned = desired.shape.pruned.get(name)
+            cancelled[name] = Result(JobResult.CANCELLED, result_of(life).cause, pruned)
         elif life.phase is LifePhase.CONCLUDED:
             concluded.append((node, life))
         elif not (lifecycle := lifecycle_of(node)).is_job:

@@ -188,6 +188,8 @@ def _with_cancelled(
     # A job that succeeded while it was being stopped would otherwise still hold up the run.
     stopped = tuple(node for node in shape.stopped if node not in chosen)
     shape = replace(shape, stopped=stopped, cancelled=(*shape.cancelled, *unfinished))
+    if order.pruned:
+        shape = replace(shape, pruned=shape.pruned | dict.fromkeys(unfinished, order.pruned))
     return expand_shape(shape, desired)
 
 
@@ -262,7 +264,8 @@ def _with_order(
         else:
             lives.pop(node_id, None)
     shape = replace(shape, stopped=tuple(stopped), restarts=restarts, restart_lives=lives)
-    shape = replace(shape, cancelled=tuple(cancelled))
+    exempt = (*shape.exempt, *(shape.pruned.keys() - cancelled))
+    shape = replace(shape, cancelled=tuple(cancelled), exempt=exempt)
     return expand_shape(shape, desired)
 
 

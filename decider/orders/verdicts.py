@@ -3,8 +3,9 @@
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.life import RUNNING, Life
+from cluster_reconciler.decider.lives.results import is_current
 from cluster_reconciler.decider.plan import ExpandedShape
-from cluster_reconciler.decider.state import ManagedNode, is_live, lifecycle_of
+from cluster_reconciler.decider.state import ManagedNode, is_live, life_of, lifecycle_of
 from cluster_reconciler.messages import (
     LogicalNodeId,
     NodeObservation,
@@ -12,6 +13,7 @@ from cluster_reconciler.messages import (
     ShapeError,
     SwactorJoined,
 )
+from cluster_reconciler.messages.lifecycle import Lifecycle
 
 
 class Verdicts:
@@ -50,11 +52,24 @@ def is_late(
     name, life = node.record.logical_node_id, node.life or Life()
     if name not in desired.nodes or life.has_succeeded:
         return True
+    if order.pruned:
+        return life.number != order.life or not may_be_pruned(node, desired)
     if order.verb in {"stop", "cancel"} or (order.verb == "restart" and life.result):
         return False  # These may be the answer to the attempt's failure.
     if order.verb == "ready" and life.has_run and life.is_setup:
         return True  # The process that is meant has made way for a new setup.
     return not is_live(node) or (life.has_run and not life.runs)
+
+
+def may_be_pruned(node: ManagedNode, desired: ExpandedShape) -> bool:
+    """Return whether the node is a trial that runs, is meant to go on, and is not exempt."""
+    name = node.record.logical_node_id
+    if name not in desired.nodes or name in desired.shape.exempt:
+        return False
+    lifecycle = desired.nodes[name].boot.lifecycle or Lifecycle()
+    if lifecycle.prune is None or not (is_live(node) and is_current(node, desired)):
+        return False
+    return life_of(node).phase is RUNNING
 
 
 def needs_verdict(node: ManagedNode) -> bool:

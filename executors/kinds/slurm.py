@@ -137,6 +137,7 @@ def why_no_passes(group: RunNodeGroupSpec, provider: "ProviderEntry") -> tuple[s
         "is not on Slurm": provider.kind != "slurm",
         "is a service": not (job and job.is_job),
         "has `reuse`": job and job.reuse,
+        "has `prune`": job and job.prune,
         "has an open matrix": group.open_matrix,
         "has an `address:` in `env`": any(references_in(group.boot.env)),
     }

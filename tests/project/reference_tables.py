@@ -27,6 +27,7 @@ from cluster_reconciler.executors import kinds
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.fleet import SshHost
 from cluster_reconciler.messages.codes import Step, WaitKind
+from cluster_reconciler.messages.lifecycle import Prune
 
 TYPES = {bool: "boolean", int: "integer", float: "number", str: "string", timedelta: "duration"}
 
@@ -236,6 +237,7 @@ TABLES = {
         "options that need enable": opt_in_table,
         "keys of swarm_join": partial(keys_in, messages.SwarmJoinTemplate),
         "shared keys": shared_table,
+        "keys of prune": partial(keys_in, Prune),
         "keys of budget": partial(keys_in, messages.Budget),
         "keys of notify": partial(keys_in, NotifyTarget),
         "keys of retry": partial(settings_in, messages.RetryPolicy),

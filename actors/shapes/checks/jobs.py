@@ -100,6 +100,8 @@ def judge_jobs(document: Document, checked: Checked, *, is_whole: bool) -> None:
         group, key_path = checked.groups[path], key_path_of(document, path, conflict.key)
         if conflict.key in {"parallel", "idle_timeout"} and path in checked.lists:
             continue  # `judge_lists` reports the cause, with a remedy that suits a list.
+        if conflict.key == "prune" and document.has_fault(key_path):
+            continue  # A faulty key of its table looks like a missing one here.
         if conflict.key == "after":
             is_own = is_whole or group.group_id in group.after
             # A circle of addresses has its fault already, as has an entry that is no text.

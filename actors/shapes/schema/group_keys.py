@@ -22,7 +22,7 @@ from cluster_reconciler.messages import (
     SwarmJoinTemplate,
 )
 from cluster_reconciler.messages.boot import expected_signal, expected_time
-from cluster_reconciler.messages.lifecycle import WRITTEN, RestartOn, RestartPolicy
+from cluster_reconciler.messages.lifecycle import WRITTEN, Prune, RestartOn, RestartPolicy
 from cluster_reconciler.messages.matrix import Rows
 
 VERIFY_TIME = timedelta(minutes=30)
@@ -432,6 +432,15 @@ class GroupKeys(TypedDict, total=False):
             to="boot.lifecycle.scalars",
             replaces=False,
             hint='such as scalars = { loss = "val loss {}" }',
+        ),
+    ]
+    prune: Annotated[
+        Prune | _Table | None,
+        Key(
+            "Stops a trial of a sweep if at least half of the trials were better at its step.",
+            to="boot.lifecycle.prune",
+            replaces=False,
+            hint='such as prune = { minimize = "val_loss", after = 1000 }',
         ),
     ]
     reuse: Annotated[

@@ -244,6 +244,7 @@ def _is_plain_service(lifecycle: Lifecycle) -> bool:
         or lifecycle.row_files
         or lifecycle.results_file
         or lifecycle.reuse
+        or lifecycle.prune
     )
 
 

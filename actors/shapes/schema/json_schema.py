@@ -53,6 +53,7 @@ def json_schema() -> Schema:
     file["patternProperties"] = {OWN_KEY.pattern: {}}
     tables["Lifecycle"]["description"] = "The long form of a group's restart, setup and so on."
     tables["ReadyCheck"]["type"] = ["object", "null"]  # In YAML, null undoes a merged check.
+    tables["Prune"]["type"] = ["object", "null"]
     return {"$schema": "https://json-schema.org/draft/2020-12/schema", **top, "$defs": tables}
 
 

@@ -16,6 +16,7 @@ from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.kinds.key import FROM_ONE, Key, Keys, above_zero, declared
 from cluster_reconciler.messages import RunNodeGroupSpec
 from cluster_reconciler.messages.boot import PORT_MAX, expected_time, expected_url
+from cluster_reconciler.messages.lifecycle import Prune
 from cluster_reconciler.messages.money import Budget, expected_dollars
 
 _OF_LIFECYCLE = LIFECYCLE_KEYS | {
@@ -192,6 +193,14 @@ _IN_MESSAGES: dict[type, Keys] = {
         "check_time": Key(
             "The time limit of one run of the command, or of one request.  Default: 30s.",
             expected=partial(expected_time, "check_time"),
+        ),
+    },
+    Prune: {
+        "minimize": Key("The number of `scalars` or `summary` that is better if it is lower."),
+        "maximize": Key("In place of minimize: the number that is better if it is higher."),
+        "after": Key(
+            "The step at which trials are first compared.  They are again at each doubling.",
+            bounds=(1, 10**15),  # Some programs count their steps in tokens.
         ),
     },
     messages.DesiredNodeShape: {
