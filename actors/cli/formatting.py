@@ -16,7 +16,7 @@ from cluster_reconciler.messages.matrix import row_text
 COLUMNS = ("NODE", "STATE", "RESTARTS", "AGE", "WAITS FOR")
 
 STYLES = {"running": "green", "succeeded": "green", "failed": "red"}
-STYLES |= dict.fromkeys(("stopped", "queued", "skipped", "cancelled"), "dim")
+STYLES |= dict.fromkeys(("stopped", "queued", "skipped", "cancelled", "pruned"), "dim")
 """Colours of the states.  All other states are yellow."""
 _QUEUED = 3
 _FINISHED = 4
@@ -112,7 +112,7 @@ def _trouble(node: NodeStatus) -> str:
 
 
 def _state(node: NodeStatus) -> str:
-    return "failed" if node.wait_kind is WaitKind.GIVEN_UP else events.state_word(node)
+    return "failed" if node.wait_kind is WaitKind.GIVEN_UP else events.shown_state(node)
 
 
 def _display_order(node: NodeStatus) -> int:
@@ -131,7 +131,7 @@ def node_cells(node: NodeStatus, now: datetime, *, with_values: bool) -> tuple[s
     age = "-" if node.started_at is None else _seconds(now - node.started_at)
     if node.result or node.phase == "queued":
         age = _seconds(node.duration) if node.duration else "-"
-    waits = events.waits_for(node)
+    waits = node.pruned.details if node.pruned else events.waits_for(node)
     if waits and node.until is not None:
         waits += f", at most {_seconds(node.until - now)}"
     name: str = node.node

@@ -156,7 +156,7 @@ def result_text(status: RunStatus, width: int | None = None) -> str:
     """Return the table of jobs, followed by a line that counts them by state."""
     lines = result_lines(status, numbers=_numbers_of(status), width=width)
     jobs = jobs_of(status)
-    last = tally((node.state for node in jobs), count_incomplete(jobs, status.groups))
+    last = tally((node.shown_state for node in jobs), count_incomplete(jobs, status.groups))
     return "\n".join([*lines, *_mixed_software(status), last])
 
 
@@ -217,10 +217,10 @@ def _notes_on(jobs: Sequence[NodeView], numbers: Mapping[str, "JobRow"]) -> Iter
 def _alike(jobs: Sequence[NodeView]) -> list[list[NodeView]]:
     alone: set[str] = set()
     for state in "failed", "cancelled":
-        alone.update([node.node for node in jobs if node.state == state][:FAILED_MAX])
+        alone.update([node.node for node in jobs if node.shown_state == state][:FAILED_MAX])
     rows: dict[object, list[NodeView]] = {}
     for node in jobs:
-        key = node.node if node.node in alone else (node.group, node.state)
+        key = node.node if node.node in alone else (node.group, node.shown_state)
         rows.setdefault(key, []).append(node)
     return list(rows.values())
 
@@ -242,7 +242,7 @@ def _cells(row: Sequence[NodeView]) -> tuple[str, ...]:
         folders = [os.path.join(os.path.dirname(folders[0]), f"{first.group}-*")]
     return (
         first.node if len(row) == 1 else f"{first.group} ({len(row)} nodes)",
-        first.state,
+        first.shown_state,
         ", ".join(map(str, codes[:5])) or "-",
         " to ".join(dict.fromkeys(map(duration_text, times[:1] + times[-1:]))) or "-",
         short_path(folders[0]) if folders else "-",
@@ -267,6 +267,8 @@ def comparison_hints(status: RunStatus) -> list[str]:
 
 def rerun_hint(status: RunStatus, command: str, *, with_stale: bool = False) -> str:
     """Return the hint that this command reruns only the unsuccessful jobs, or also stale ones."""
+    if status.run.pruned and status.run.pruned == status.run.cancelled:
+        return f"{command} leaves out succeeded and pruned jobs"
     if status.run.cancelled:
         undo = hint(files_of(status.run), "start JOB")
         return f"{command} leaves out succeeded and cancelled jobs; {undo} undoes a cancellation"

@@ -59,7 +59,7 @@ def _texts(
     """Return the names of the columns, and the rows as text.  The columns `commit`, `cost` and
     `note` are omitted if they are empty.
     """
-    table = table.with_moves_as_notes()
+    table = table.with_moves_as_notes().with_pruned_as_state()
     optional = "commit", "cost", "note", *filter(None, [table.age])
     unused = {name for name in optional if all(row.get(name) is None for row in table.rows)}
     columns = [name for name in table.columns if name not in unused]

@@ -176,7 +176,8 @@ def _nodes_of(run: RunInfo) -> str:
     if not run.jobs:
         return f"{_known(run.running)}/{_known(run.wanted)}"
     failed = f", {run.failed} failed" if run.failed else ""
-    cancelled = f", {run.cancelled} cancelled" if run.cancelled else ""
+    given_up = {"pruned": run.pruned, "cancelled": run.cancelled - run.pruned}
+    cancelled = "".join(f", {count} {word}" for word, count in given_up.items() if count)
     running = "" if run.ended_at else f"{_known(run.running)} running, "
     spare = f", {counted(run.spare, 'idle machine')}" if run.spare else ""
     return f"{running}{run.succeeded}/{run.jobs} succeeded{failed}{cancelled}{spare}"
@@ -402,16 +403,24 @@ def nodes_lines(
     yield from below
 
 
+def _last_failure(node: NodeView, now: datetime) -> str | None:
+    """Return the node's latest failure, unless that is the cause of its result."""
+    if node.result == "failed":
+        return None
+    if node.last_failure:
+        return f"{_age(node.last_failure_at, now)} ago: {node.last_failure}"
+    return None if node.pruned else node.error
+
+
 def node_lines(status: RunStatus, *, verbose: bool = False) -> Iterator[str]:
     """Yield the output of `status NODE`, for a status that holds a single node."""
     node, now = status.nodes[0], status.at
     usage = node.usage or UsageView()
     cells = _usage_cells(node)
-    failure = node.last_failure and f"{_age(node.last_failure_at, now)} ago: {node.last_failure}"
     facts = {
         "node": node.node,
         "values": row_text(node.values),
-        "state": node.state,
+        "state": node.shown_state,
         "waits for": _wait(node, now),
         "age": None if node.result else _age(node.started_at, now),
         "restarts": str(node.restarts),
@@ -427,7 +436,7 @@ def node_lines(status: RunStatus, *, verbose: bool = False) -> Iterator[str]:
         "stale": "; ".join(node.stale or ()),
         "remarks": "; ".join(node.remarks),
         "cause": node.error if node.result else None,
-        "last failure": None if node.result == "failed" else failure or node.error,
+        "last failure": _last_failure(node, now),
         "failover": failover_text(node.failover),
         "provider": node.provider,
         "runs on": node.runs_on,

@@ -60,6 +60,7 @@ def _notes(numbers: Mapping[str, JobRow]) -> list[str]:
     nodes: dict[str, list[str]] = {}
     for row in numbers.values():
         if row.numbers or row.state == "succeeded":  # A failure has its cause below its row.
-            for note in filter(None, row.notes):
+            cause = row.pruned.text if row.pruned else ""  # Its own line has that.
+            for note in (note for note in row.notes if note and note != cause):
                 nodes.setdefault(note, []).append(row.node)
     return [f"{some(nodes[note], 1)}: {note}" for note in islice(nodes, NOTES_MAX)]

@@ -27,6 +27,7 @@ PROGRESS_EVERY = timedelta(seconds=2)
 _ORDER = (
     "succeeded",
     "failed",
+    "pruned",
     "cancelled",
     "skipped",
     "running",
@@ -137,7 +138,7 @@ def with_counts(
         states[tasks.like.state] += len(tasks.names)
         if _lacks_outputs(tasks.like):
             incomplete += len(tasks.names)
-    run = replace(run, incomplete=incomplete)
+    run = replace(run, incomplete=incomplete, pruned=sum(bool(node.pruned) for node in nodes))
     run = replace(run, spare=sum(map(_is_spare, nodes)), cancelled=states["cancelled"])
     return replace(run, jobs=states.total(), succeeded=states["succeeded"], failed=states["failed"])
 

@@ -11,6 +11,7 @@ from msgspec.structs import force_setattr, replace
 
 from cluster_reconciler.actors.logs.entries import LogLine as LogLine  # noqa: PLC0414 - a report too
 from cluster_reconciler.actors.logs.entries import RunEvent as RunEvent  # noqa: PLC0414
+from cluster_reconciler.messages.lifecycle import Pruned
 from cluster_reconciler.messages.provider_lists import FailoverStatus
 from cluster_reconciler.messages.uncoded import wait_kind_of
 
@@ -134,6 +135,8 @@ class RunInfo(Struct, frozen=True):
     """What the reconciler's next Slurm job waits for.  It is empty while a reconciler runs."""
     incomplete: int = 0
     """The number of succeeded jobs that lack outputs."""
+    pruned: int = 0
+    """How many of the `cancelled` jobs were pruned."""
 
 
 class EntryView(Struct, frozen=True):
@@ -318,6 +321,13 @@ class NodeView(Struct, frozen=True, gc=False):
     """The entries of `outputs` that exist, but to which the successful job has written no file."""
     failover: FailoverStatus | None = None
     """Where a task of a list has used up its tries, and what may follow.  A success clears it."""
+    pruned: Pruned | None = None
+    """Why `prune` has stopped the trial, whose `state` and `result` are then "cancelled"."""
+
+    @property
+    def shown_state(self) -> str:
+        """Return the state for people, which for a pruned trial is "pruned"."""
+        return "pruned" if self.pruned else self.state
 
     @property
     def is_service(self) -> bool:

@@ -13,6 +13,7 @@ from cluster_reconciler.actors.control.api.jobs import short_path
 from cluster_reconciler.executors.patterns import lazy_pattern
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.lifecycle import Pruned
 
 Cell = str | bool | int | float | None
 
@@ -72,6 +73,8 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
     """
     moved: dict[str, str] = {}
     """The folders that later results have moved to `earlier/`, by job name as in `stale`."""
+    pruned: dict[str, Pruned] = {}
+    """Why each pruned trial was stopped, by job name as in `stale`.  Its `state` is "cancelled"."""
 
     @property
     def _leading(self) -> tuple[str, ...]:
@@ -97,7 +100,8 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
         """Return a table that averages the results over the named matrix variables.
 
         A merged row has the means of the successful jobs.  Its `node` names the group, and its
-        `state` says how many jobs succeeded.  Runs stay apart, unless `run` is among the settings.
+        `state` says how many jobs succeeded, and how many were pruned.  Runs stay apart, unless
+        `run` is among the settings.
         Each number that matches a glob in `deviations` is followed by its sample standard
         deviation NAME.std, unless the table has such a column already.
         """
@@ -122,6 +126,9 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
             if 0 < (old := sum(job_name(row) in stale for row in done)) < len(done):
                 notes.insert(0, f"mixed mean of {old} stale and {len(done) - old} current")
             notes += _partial_means(done, self.numbers)
+            state = f"{len(done)} of {len(rows)} succeeded"
+            if pruned := sum(job_name(row) in self.pruned for row in rows):
+                state += f", {pruned} pruned"
             combined: dict[str, Cell] = {}
             for name, source in sources.items():
                 cells = [row[source] for row in done]
@@ -132,14 +139,15 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
                 **combined,
                 **dict(zip(("node", *apart), key, strict=True)),
                 **({"date": max(str(row["date"]) for row in rows)} if self._leading else {}),
-                "state": f"{len(done)} of {len(rows)} succeeded",
+                "state": state,
                 "note": "; ".join(notes) or None,
                 **({self.folder: None} if self.folder in columns else {}),
             }
 
         rows = tuple(starmap(merged, alike.items()))
         numbers = tuple(name for name in columns if name in metrics or name in spreads)
-        return replace(self, columns=columns, settings=others, numbers=numbers, rows=rows, moved={})
+        table = replace(self, columns=columns, settings=others, numbers=numbers, rows=rows)
+        return replace(table, moved={}, pruned={})
 
     def _deviation_columns(self, patterns: Sequence[str]) -> set[str]:
         names = {name for pattern in patterns for name in self.matching(pattern)}
@@ -193,6 +201,13 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
 
         columns = tuple(name for name in self.columns if name != self.folder)
         return replace(self, columns=columns, rows=tuple(map(noted, self.rows)), folder=None)
+
+    def with_pruned_as_state(self) -> "ResultTable":
+        """Return the table for people, in which the `state` of a pruned trial is "pruned"."""
+        if not self.pruned:
+            return self
+        rows = ({**r, "state": "pruned"} if job_name(r) in self.pruned else r for r in self.rows)
+        return replace(self, rows=tuple(rows))
 
     def without_nan(self) -> "ResultTable":
         """Return the table with NaN and infinities as strings, because JSON has no such numbers."""

@@ -34,9 +34,9 @@ def all_nodes(status: RunStatus) -> Iterator[tuple[NodeView, Sequence[str]]]:
 
 
 def job_states(status: RunStatus) -> Counter[str]:
-    """Count the run's jobs by their state."""
+    """Count the run's jobs by the state that people are shown."""
     states = Counter[str]()
     for node, names in all_nodes(status):
         if node.is_job:
-            states[node.state] += len(names)
+            states[node.shown_state] += len(names)
     return states

@@ -92,6 +92,8 @@ def notes_of(job: NodeView) -> list[str]:
     changes = "; ".join(reason for reason in reasons if reason != GONE)
     verb = "ran" if job.result or job.state == "stopped" else "runs"
     notes = [f"stale: {changes}"] if changes else [f"{verb} with {p}" for p in _older_parts(job)]
+    if job.pruned:
+        notes.append(job.pruned.text)
     notes += (remark for remark in job.remarks if remark.startswith(REWRITTEN))
     if job.unwritten_outputs:
         notes.append(unwritten_note(job.unwritten_outputs))

@@ -92,5 +92,6 @@ def arranged(
             shown = {*map(job_name, table.rows)}
             stale = tuple(name for name in table.stale if name in shown)
             moved = {name: folder for name, folder in table.moved.items() if name in shown}
-            table = replace(table, stale=stale, moved=moved)
+            pruned = {name: cause for name, cause in table.pruned.items() if name in shown}
+            table = replace(table, stale=stale, moved=moved, pruned=pruned)
     return table.narrowed(*columns) if columns else table

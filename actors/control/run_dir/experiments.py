@@ -139,12 +139,14 @@ def _rows(
                 start.fault_of(job),
                 *notes_on(job.outcome, verdict),
                 unwritten_note(job.unwritten_outputs),
+                job.pruned.text if job.pruned else "",
             ),
             is_stale=isinstance(verdict, Stale),
             leading=(start.label, date, commit or None),
             series=series_of(job.extremes) if with_series else {},
             provider=job.ran_on,
             folder=records.folder_of(job),
+            pruned=job.pruned if verdict else None,
         )
 
     rows: list[JobRow] = []

@@ -40,7 +40,11 @@ def as_stored(views: tuple[NodeView, ...], store: Path) -> tuple[NodeView, ...]:
         node = nodes.get(name)
         if node is None:
             if desired.is_cancelled(name):
-                return with_account(view, JobAccount(outcome="cancelled"))
+                pruned = desired.shape.pruned.get(name)
+                cause = pruned.text if pruned else ""
+                return with_account(
+                    view, JobAccount(outcome="cancelled", cause=cause, pruned=pruned)
+                )
             return _unknown(view) if view.result == "cancelled" else view
         if accounts[name].result and not owes_outputs(node):
             machine = None if name in resting else view.machine
@@ -55,4 +59,4 @@ def as_stored(views: tuple[NodeView, ...], store: Path) -> tuple[NodeView, ...]:
 
 
 def _unknown(view: NodeView) -> NodeView:
-    return replace(view, state="unknown", result=None, error=None, cost=None)
+    return replace(view, state="unknown", result=None, error=None, cost=None, pruned=None)

@@ -52,6 +52,7 @@ def with_account(view: NodeView, account: JobAccount | None) -> NodeView:
         state=account.outcome,
         result=account.result,
         error=account.cause or None,
+        pruned=account.pruned,
         attempt=account.attempt or view.attempt,
         exit_code=account.exit_code,
         duration=in_seconds(account.duration),

@@ -50,7 +50,7 @@ from cluster_reconciler.actors.reports.staleness import GONE, UNCHECKED
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.redaction.handed_over import is_controller
 from cluster_reconciler.messages import ShapeError
-from cluster_reconciler.messages.lifecycle import filled_summary
+from cluster_reconciler.messages.lifecycle import Pruned, filled_summary
 from cluster_reconciler.messages.row_files import values_on_node
 
 _FIXED = ("node", "state", "duration", "cost", "note")
@@ -79,6 +79,7 @@ class JobRow(Struct, frozen=True, gc=False):
     age: float | None = None
     provider: str = ""
     folder: str | None = None
+    pruned: Pruned | None = None
 
 
 def table_of(
@@ -143,8 +144,9 @@ def table_of(
         for cells, job in zip(rows, jobs, strict=True)
         if job.folder and has_moved(job.folder)
     }
+    pruned = {job_name(r): job.pruned for r, job in zip(rows, jobs, strict=True) if job.pruned}
     table = ResultTable(run, columns, *kinds, rows, (*warnings,), (*stale,), age)
-    return replace(table, provider=provider, folder=folder, moved=moved)
+    return replace(table, provider=provider, folder=folder, moved=moved, pruned=pruned)
 
 
 def _fits(name: str, pattern: str) -> bool:
@@ -204,6 +206,7 @@ class _JobReadings(Struct, frozen=True, gc=False):
             series=summary.series,
             age=age,
             provider=job.provider,
+            pruned=job.pruned,
         )
 
     def _age(self) -> float | None:

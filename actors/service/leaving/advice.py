@@ -32,6 +32,8 @@ class LeavingFacts(Struct, frozen=True, kw_only=True):
     """How to move the reconciler off the user's computer."""
     logout_remedy: str
     """How to make the reconciler outlast a logout, or "" if it does."""
+    prunes: bool = False
+    """Whether trials that `prune` may stop have yet to end."""
 
     def nodes_with(self, fate: Prospect) -> tuple[str, ...]:
         """Return the names of the nodes that meet this fate if the user leaves now."""

@@ -19,6 +19,8 @@ def advice_lines(advice: LeavingAdvice, facts: LeavingFacts, view: RunStatus) ->
     ]
     if effects and not facts.is_all_here:
         yield f"if you leave now, {'; '.join(effects)}"
+    if facts.prunes and not facts.is_all_here:
+        yield words.NO_PRUNING
     if facts.logout_remedy:
         yield _logout_line(advice, facts)
 

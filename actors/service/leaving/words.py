@@ -17,6 +17,7 @@ ON_TRIAL = "too early to leave until Slurm has run the reconciler's trial job"
 AT_WALL_TIME = "a job that reaches its wall time or is preempted goes on only when you are back"
 SHARE_DISK = "to leave sooner, set state_dir to a folder that the compute nodes share"
 NO_CONTROLLER = "the controller cannot keep the run going"
+NO_PRUNING = "`prune` needs a running reconciler; while you are away, no trial is stopped early"
 VERDICTS = {
     Safe.NOW: "you can leave now",
     Safe.SOON: "too early to leave while nodes are starting, stopping or being collected",

@@ -311,4 +311,8 @@ def _silence(nodes: Sequence[NodeView]) -> str:
 
 def _tally(status: RunStatus) -> str:
     jobs = jobs_of(status)
-    return tally(job.result or job.state for job in jobs) if jobs else ""
+    return tally(map(_end_word, jobs)) if jobs else ""
+
+
+def _end_word(job: NodeView) -> str:
+    return job.shown_state if job.pruned else job.result or job.state

@@ -84,7 +84,7 @@ const canCancel = (node) => Boolean(node?.is_job) && !["succeeded", "cancelled"]
 /** The button that cancels a job, or undoes that. */
 export function cancelButton({ run }, node) {
   if (run.state !== "running") return null;
-  return node.state === "cancelled" ? actionButton("Undo cancel", uncancel(node.node)) : canCancel(node) && actionButton("Cancel job", cancel(node.node));
+  return node.state === "cancelled" ? actionButton(node.pruned ? "Continue" : "Undo cancel", uncancel(node.node)) : canCancel(node) && actionButton("Cancel job", cancel(node.node));
 }
 
 function jobOf(status, name) {
@@ -113,6 +113,7 @@ const uncancel = (name) => (status) => {
     title: `Take up ${label} again?`,
     body: paragraphs(
       "The job starts again, with its outputs or checkpoints if it has any. A job that had failed counts as failed again instead.",
+      job?.pruned && "It will not be pruned again.",
       group?.together && `${group.group} is a gang, so its nodes start together.`,
       status.run.spend && "A job that needs a new machine rents one."),
     verb: `Take up ${name}`, dismissal: "Go back", isIncomplete: job?.result !== "cancelled",

@@ -10,7 +10,7 @@ import { COLOURS, distinct, GOALS, grid, REPEAT, selector, STATE_COLOURS } from 
 import { go, route } from "./route.js";
 import { currentRow, hoveredRow, hoverRow, selectRow } from "./rows.js";
 import { plain } from "./terminal.js";
-import { empty, nodeBadge, percent, toggle } from "./widgets.js";
+import { empty, nodeBadge, percent, shownState, toggle } from "./widgets.js";
 
 /** api.py accepts this many names. */
 const JOBS_MAX = 200;
@@ -19,7 +19,7 @@ const LEGEND_MAX = 10;
 const ENTRY_MAX = 48;
 const CROWD = 12;
 /** The marks at the end of a line.  The arrows show where a line leaves the plot for good. */
-const MARKS = { running: "●", failed: "✕", cancelled: "■", "not finite": "◆", "above the plot": "▲", "below the plot": "▼" };
+const MARKS = { running: "●", failed: "✕", cancelled: "■", pruned: "✂", "not finite": "◆", "above the plot": "▲", "below the plot": "▼" };
 let drawn = {};
 /** The steps that the pointer and the selection are at.  Null follows the latest point. */
 let hoveredStep = null, selectedStep = null;
@@ -86,7 +86,7 @@ function draw(table, data, nodes) {
     const line = byNode.get(row.node), { state, has_old_code, has_old_command } = nodes.get(row.node);
     const isOutdated = stale.has(row.node) || (state !== "succeeded" && (has_old_code || has_old_command));
     return {
-      ...line, ...endOf(line.points, state), colour: colours.of(row), settings: settingsOf(table, row), age: table.age && row[table.age], note: row.note,
+      ...line, ...endOf(line.points, shownState(nodes.get(row.node))), colour: colours.of(row), settings: settingsOf(table, row), age: table.age && row[table.age], note: row.note,
       look: state === "cancelled" ? "cancelled" : isOutdated ? "outdated" : null,
     };
   });

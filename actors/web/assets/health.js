@@ -21,6 +21,9 @@ const SILENT_S = 300;
 
 export const isAttended = (run) => ["starting", "running", "stopping"].includes(run.state);
 
+/** Pairs of a word and a count, for the jobs that `prune` or the user has cancelled. */
+export const givenUp = ({ cancelled, pruned = 0 }) => [["pruned", pruned], ["cancelled", cancelled - pruned]].filter(([, count]) => count > 0);
+
 export const isTrouble = (tone) => RANK[tone] <= RANK.idle;
 
 /** The status, in which each node has `tone` and `why`, with what the views derive from it. */

@@ -209,7 +209,10 @@ function column(table, layout, name, nodes, noteOf) {
   const common = { key: name, title, sort: direction, style: { width: `${widthOf(table, name)}ch` } };
   const text = (value, props) => h("span", { title: plain(String(value ?? "")), ...props }, textOf(table, name, value));
   if (name === "node") return { ...NAME, ...common, style: null };
-  if (name === "state") return { ...common, name, style: null, cell: (row) => badge(nodes.get(row.node)?.tone ?? TONES[row.state] ?? "unknown", row.state) };
+  if (name === "state") {
+    const wordOf = (row) => (table.pruned?.[route().all ? `${row.run}/${row.node}` : row.node] ? "pruned" : row.state);
+    return { ...common, name, style: null, cell: (row) => badge(nodes.get(row.node)?.tone ?? TONES[row.state] ?? "unknown", wordOf(row)) };
+  }
   if (name === "note") {
     const long = { class: "long", style: { "max-width": `${layout.longNoteWidth}px` } };
     return { ...common, name, style: { width: `${layout.noteWidth}px` }, cell: (row) => text(noteOf(row), hasNumbers(table, row) ? {} : long) };

@@ -2,7 +2,7 @@
 
 import { h } from "./dom.js";
 import { clock, counted, dollars, number, sum } from "./format.js";
-import { isAttended, isTrouble } from "./health.js";
+import { givenUp, isAttended, isTrouble } from "./health.js";
 import { href } from "./route.js";
 import { badge, empty, meter } from "./widgets.js";
 
@@ -33,7 +33,7 @@ function flagsOf(run) {
   ].filter(Boolean);
   const state = stateOf(run);
   const spare = isAttended(run) && run.spare ? [["wait", counted(run.spare, "idle machine")]] : [];
-  const cancelled = run.cancelled ? [["off", `${number(run.cancelled)} cancelled`]] : [];
+  const cancelled = givenUp(run).map(([word, count]) => ["off", `${number(count)} ${word}`]);
   return [...(flags.length && state[0] !== "bad" && run.state === "running" ? flags : [state, ...flags]), ...cancelled, ...spare];
 }
 

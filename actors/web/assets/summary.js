@@ -2,7 +2,7 @@
 
 import { h } from "./dom.js";
 import { bytes, cores, counted, dollars, number, secondsBetween, sentence, span, sum } from "./format.js";
-import { tally } from "./health.js";
+import { givenUp, tally } from "./health.js";
 import { useLastLines } from "./logs.js";
 import { plain } from "./terminal.js";
 import { icon, legend, meter, stack } from "./widgets.js";
@@ -53,7 +53,7 @@ function progress(status) {
       stack(status.tones), note(counted(status.groups.length, "group")));
   }
   const done = jobs.filter((job) => job.result === "succeeded");
-  return card("Jobs", [number(done.length), h("small", ` of ${number(jobs.length)} succeeded`, status.run.cancelled > 0 && `, ${number(status.run.cancelled)}\u00a0cancelled`)],
+  return card("Jobs", [number(done.length), h("small", ` of ${number(jobs.length)} succeeded`, givenUp(status.run).map(([word, count]) => `, ${number(count)}\u00a0${word}`))],
     stack(tally(jobs), "jobs"), (status.isLive && latestLine(status, jobs)) || pace(status, jobs));
 }
 

@@ -25,7 +25,10 @@ export const icon = (tone) =>
 
 export const badge = (tone, word) => h("span.badge", { class: tone }, icon(tone), h("span", word));
 
-export const nodeBadge = (node) => badge(node.tone, node.tone === "idle" ? "idle" : node.state);
+/** A pruned trial is cancelled, but not by the user. */
+export const shownState = (node) => (node.pruned ? "pruned" : node.state);
+
+export const nodeBadge = (node) => badge(node.tone, node.tone === "idle" ? "idle" : shownState(node));
 
 export const percent = (share) => `${(100 * Math.max(0, Math.min(1, share))).toFixed(3)}%`;
 

@@ -69,3 +69,11 @@ def test_the_remedy_for_a_logout_depends_on_the_reconcilers_host(is_on_controlle
     *_, last = advice_lines(advice_for(facts), facts, VIEW)
 
     assert last.endswith(remedy)
+
+
+def test_a_user_who_can_leave_is_told_that_nothing_is_pruned_meanwhile():
+    facts = replace(PLAIN, prunes=True)
+
+    lines = [*advice_lines(advice_for(facts), facts, VIEW)]
+
+    assert lines == ["you can leave now", words.NO_PRUNING]
