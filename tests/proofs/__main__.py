@@ -182,6 +182,7 @@ PROOFS = {
     "results-costs": Proof(
         "what `results --all` and an idle resume cost", "tests.proofs.results_costs"
     ),
+    "prune-costs": Proof("what `prune` saves and costs", "tests.proofs.prune_costs"),
     "live-costs": Proof("what the summaries of running jobs cost", "tests.proofs.live_costs"),
     "job-costs": Proof("what gangs and the plans of jobs cost", "tests.proofs.job_costs"),
     "call-costs": Proof("calls of functions, in turns with submitit", "tests.proofs.call_costs"),
