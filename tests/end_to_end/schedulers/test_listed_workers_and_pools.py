@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.schedulers.test_provider_lists import processes_of
 from tests.kits.clouds.fake_vast import FakeVast
 from tests.kits.clouds.rack import Rack
 from tests.kits.clouds.vast_kit import environment
 from tests.kits.gpus.kit import A100, Machine
 from tests.kits.node_python import node_python
+from tests.kits.process.running import processes_of
 from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.ssh.outage_kit import cut_off
 from tests.kits.waiting import until

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.kits.docker.engines import IMAGE, own_engine
+from tests.kits.process.running import processes_of
 from tests.kits.schedulers import kubernetes_cluster
 from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.waiting import until
@@ -50,14 +51,6 @@ def await_running(user, provider):
         return [(node["provider"], node["state"]) for node in user.json("status")["nodes"]]
 
     until(lambda: (provider, "running") in states(), states)
-
-
-def processes_of(command):
-    """Return those that run it.  All kinds run on this machine, so its /proc shows them."""
-    import psutil  # It does not load under the stand-in for macOS.
-
-    processes = psutil.process_iter(["cmdline"])
-    return {one for one in processes if one.info["cmdline"] == command.split()}
 
 
 @pytest.fixture
