@@ -140,6 +140,13 @@ class OverParallel(Struct, frozen=True, gc=False, tag=True):
     parallel: int
 
 
+@final
+class NoEntryLeft(Struct, frozen=True, gc=False, tag=True):
+    """The unusable machine of a service's node has paused the last entry that was left."""
+
+    node: LogicalNodeId
+
+
 NodeNotice = (
     JobOvertaken
     | PresumptionFailed
@@ -150,6 +157,7 @@ NodeNotice = (
     | ProviderLeft
     | StayOver
     | OverParallel
+    | NoEntryLeft
 )
 
 # -- what a policy has found ----------------------------------------------------------------------

@@ -18,6 +18,7 @@ from cluster_reconciler.actors.reports.provider_changes import (
 from cluster_reconciler.decider import ManagedNode, notices
 from cluster_reconciler.messages import LogicalNodeId, NodeAttemptId, OrderNodes
 from cluster_reconciler.messages.codes import Step
+from cluster_reconciler.messages.money import RENTALS_MAX
 from cluster_reconciler.messages.text import listed
 
 
@@ -26,7 +27,8 @@ def node_event(notice: notices.NodeNotice, node: ManagedNode, at: datetime) -> C
     is_move = isinstance(notice, notices.ProviderLeft | notices.StayOver | notices.OverParallel)
     step = Step.MOVED if is_move else Step.OTHER
     name = node.record.logical_node_id
-    return ClusterEvent(at, EventKind.PROGRESS, name, node.attempt, _about_node(notice), step=step)
+    kind = EventKind.BLOCKED if type(notice) is notices.NoEntryLeft else EventKind.PROGRESS
+    return ClusterEvent(at, kind, name, node.attempt, _about_node(notice), step=step)
 
 
 def cluster_events(notice: notices.ClusterNotice, at: datetime) -> list[ClusterEvent]:
@@ -63,6 +65,9 @@ def _about_node(notice: notices.NodeNotice) -> str:
             return f"its stay on {provider} is over, so it tries the earlier providers again"
         case notices.OverParallel(provider, parallel):
             return f"leaves {provider}, which holds more nodes than its parallel = {parallel}"
+        case notices.NoEntryLeft(name):
+            why = f"{RENTALS_MAX} machines in a row were unusable, and no other entry is left"
+            return f"{why}; the next is requested within an hour, or after `restart {name}`"
         case _:
             assert_never(notice)
 

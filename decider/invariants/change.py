@@ -100,6 +100,7 @@ def _check_fresh(
         carried = replace(carried, setbacks=life.setbacks, returned=life.returned)
         carried = replace(carried, provider_setbacks=life.provider_setbacks)
         carried = replace(carried, goes_to=life.goes_to, waited_in_vain=life.waited_in_vain)
+        carried = replace(carried, arrived_at=life.arrived_at if life.goes_to else None)
         fresh = replace(fresh, life=replace(carried, resumes=life.resumes, origin=life.origin))
     assert new == fresh, f"{node_id}: a new attempt has old values: {_differing(fresh, new)}"
 

@@ -3,7 +3,7 @@
 from collections import Counter
 from datetime import datetime
 
-from cluster_reconciler.decider.lives.entries import keeps_place, lacks_machine
+from cluster_reconciler.decider.lives.entries import is_tied, lacks_machine, tied_nodes
 from cluster_reconciler.decider.plan import ExpandedShape, Insert, ReconcilePlan, Restart
 from cluster_reconciler.decider.retry import later
 from cluster_reconciler.decider.state import (
@@ -35,34 +35,34 @@ def check_placements(
         for action in own:
             _check_start(action, observed, desired)
         tasks = [n for n in observed.nodes.values() if n.record.group_id == name and has_slot(n)]
-        backlog = observed.backlogs[name]
-        kept = _kept_places(backlog, observed)
-        new = Counter(action.desired.provider for action in own if action.node not in kept)
+        new = Counter(action.desired.provider for action in own)
         passed_over: list[ProviderKind] = []
+        backlog = observed.backlogs[name]
         fresh = {action.desired.provider for action in own if action.node not in backlog.assigned}
+        olds = (observed.nodes[action.node] for action in own if isinstance(action, Restart))
+        returning = Counter(node.record.desired.provider for node in olds if is_tied(node))
         for entry in desired.lives[name].providers:
             provider = entry.provider
             held = [task for task in tasks if task.record.desired.provider == provider]
-            held += (observed.nodes[node] for node, at in kept.items() if at == provider)
             if provider in fresh:
                 assert not passed_over, f"{name}: asks {provider} before {passed_over}"
-            if new[provider] > _count_free(desired.pool_at(name, provider), observed):
+            others = new[provider] - returning[provider]  # A crashed node needs no open entry.
+            if others > _count_free(desired.pool_at(name, provider), observed):
                 _check_is_open(entry, backlog, now, is_fresh=provider in fresh)
-            if new[provider] or (entry.parallel is not None and provider in kept.values()):
-                _check_limit(entry, held, new[provider])
-            has_room = entry.parallel is None or len(held) + new[provider] < entry.parallel
+            if asked := (new[provider] if entry.parallel else others):
+                _check_limit(entry, held, asked)
+            taken = len(held) + others + _count_kept(name, provider, observed, desired)
+            has_room = entry.parallel is None or taken < entry.parallel
             if has_room and backlog.entries[provider].availability is Availability.OPEN:
                 passed_over.append(provider)
 
 
-def _kept_places(backlog: Backlog, observed: ClusterState) -> dict[LogicalNodeId, ProviderKind]:
-    """Return the crashed nodes that go back to their own entries, which need not be open."""
-    return {
-        name: provider
-        for name, provider in backlog.assigned.items()
-        if observed.nodes[name].record.desired.provider == provider
-        and keeps_place(observed.nodes[name], backlog.records)
-    }
+def _count_kept(
+    name: NodeGroupId, provider: ProviderKind, observed: ClusterState, desired: ExpandedShape
+) -> int:
+    """Count the places that an entry keeps for crashed nodes which have no attempt."""
+    nodes = tied_nodes(name, observed, desired)
+    return sum(node.record.desired.provider == provider and not has_slot(node) for node in nodes)
 
 
 def _count_free(pool: NodeGroupId, observed: ClusterState) -> int:

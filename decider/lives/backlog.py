@@ -18,6 +18,7 @@ The work grows with the tasks that have an attempt or get one, so a long queue c
 
 from collections.abc import Collection, Iterator, Mapping
 from datetime import UTC, datetime, timedelta
+from itertools import islice
 
 from msgspec.structs import replace
 
@@ -27,10 +28,10 @@ from cluster_reconciler.decider.lives.entries import (
     count_queued,
     entries_now,
     is_in_scheduler_queue,
-    returning_nodes,
+    is_tied,
     served_wait,
 )
-from cluster_reconciler.decider.lives.groups import Condition, Groups
+from cluster_reconciler.decider.lives.groups import Condition, Groups, is_outdated
 from cluster_reconciler.decider.lives.pools import use_of_pools
 from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.retry import END_OF_TIME, later
@@ -131,17 +132,15 @@ class Survey:
         self._desired = desired
         self._failovers = failovers
         self._queued = count_queued(name, groups, observed, desired)
-        self._is_service = not desired.lives[name].boot.is_job
-        for entry in self.entries if self._is_service and self._queued else ():
-            entry.returning = returning_nodes(entry, name, old.records, observed, desired)
-        bound = *failovers.values(), *(entry.returning for entry in self.entries)
-        self._fresh = max(0, self._queued - sum(map(len, bound)))
+        unbound = max(0, self._queued - sum(len(entry.returning) for entry in self.entries))
+        self._fresh = max(0, unbound - sum(map(len, failovers.values())))
         """How many of the queued tasks may go to any entry."""
         self._free_slots = self._count_free_slots()
-        waiting = (task.record.logical_node_id for entry in self.entries for task in entry.waiting)
-        some_task_waits = self._queued or any(task in desired.nodes for task in waiting)
+        waiting = (task for entry in self.entries for task in entry.waiting if not is_tied(task))
+        some_task_waits = unbound or any(t.record.logical_node_id in desired.nodes for t in waiting)
         self._since = (self.old.since or now) if some_task_waits else None
-        if self._is_service and (served := self._served_wait(observed)) is not None:
+        self._is_service = not desired.lives[name].boot.is_job
+        if self._is_service and (served := served_wait(name, observed, desired)) is not None:
             self._since = min(old.since or now, now - served)
         self.visits = self._open_visits() if some_task_waits and old.visits else {}
         self._idle_since = (self.old.idle_since or now) if self._is_idle() else None
@@ -150,12 +149,6 @@ class Survey:
         """Each entry's state for a task that is bound for it, and so ignores `_set_aside`."""
         self._set_aside = self._find_set_aside()
         """The entries that get no fresh task because of failures, and until when."""
-
-    def _served_wait(self, observed: ClusterState) -> timedelta | None:
-        waits = [entry.wait for entry in self.entries if entry.returning]
-        if (served := served_wait(self._name, observed, self._desired)) is not None:
-            waits.append(served)
-        return max(waits, default=None)
 
     def _count_free_slots(self) -> int | None:
         limit = self._desired.lives[self._name].parallel
@@ -246,8 +239,7 @@ class Survey:
             return None
         opens_at = later(self._since, entry.wait)
         taken_over_at = self.old.taken_over_at
-        # Closing it would dismiss the tasks that ask there.
-        if taken_over_at is None or entry.asking or entry.returning:
+        if taken_over_at is None or entry.asking:  # Closing it would dismiss those tasks.
             return opens_at
         # Tasks may have ended unseen, so the earlier entries get time to show that they have room.
         return max(opens_at, later(taken_over_at, min(entry.wait, ANSWER_TIME)))
@@ -344,7 +336,7 @@ class Survey:
         full = self.that_are(Availability.FULL)
         queues = [entry for entry in full if all(map(is_in_scheduler_queue, entry.asking))]
         opened = self.with_places()
-        assigned = {name: entry.provider for entry in self.entries for name in entry.returning}
+        assigned = dict(islice(self._returns(), self._free_slots))
         if not (opened or queues):
             return assigned, ()
         places = _Places(self, opened, queues)
@@ -359,6 +351,18 @@ class Survey:
         while len(room) < self._fresh and (provider := places.take(())):
             room.append(provider)
         return assigned, tuple(room)
+
+    def _returns(self) -> Iterator[tuple[LogicalNodeId, ProviderKind]]:
+        """Yield the crashed nodes that ask their own entry again, whether or not it is open."""
+        for entry in self.entries:
+            due_nodes = filter(self._may_return_now, entry.returning)
+            free = entry.parallel and max(0, entry.parallel - len(entry.attempts))
+            for node in islice(due_nodes, free):
+                yield node.record.logical_node_id, entry.provider
+
+    def _may_return_now(self, node: ManagedNode) -> bool:
+        spec = self._desired.nodes[node.record.logical_node_id]
+        return self._may_begin(node) or is_outdated(node, spec, self._desired)
 
     def _bound_tasks(self) -> Iterator[tuple[Targets, Collection[LogicalNodeId]]]:
         """Yield the tasks that have just left a queue for an entry, then those that fail over."""
@@ -376,7 +380,7 @@ class Survey:
 
     def _is_idle(self) -> bool:
         """Return whether tasks that fail over wait, and the job has no machine and no place."""
-        if self._since is None or any(entry.machines for entry in self.entries):
+        if self._since is None or self._is_service or any(e.machines for e in self.entries):
             return False
         waiting = [task for entry in self.entries for task in entry.waiting]
         if any(task.record.lease for task in waiting):

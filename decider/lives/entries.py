@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from cluster_reconciler.decider.addresses import address_of
 from cluster_reconciler.decider.folding.failures import is_rental
 from cluster_reconciler.decider.life import CONCLUDED
-from cluster_reconciler.decider.lives.failing_providers import has_own_failure
 from cluster_reconciler.decider.lives.groups import Groups
 from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.retry import later
@@ -22,7 +21,6 @@ from cluster_reconciler.decider.state import (
     InQueue,
     ManagedNode,
     Rest,
-    TrackRecord,
     has_ambiguous_create,
     is_live,
     life_of,
@@ -84,19 +82,9 @@ def lacks_machine(task: ManagedNode) -> bool:
     return not is_ordered and life.phase is not CONCLUDED
 
 
-def keeps_place(node: ManagedNode, records: Mapping[ProviderKind, TrackRecord]) -> bool:
-    """Return whether this is a service's node that has crashed, and starts again at its entry.
-
-    Its slot and GPUs are kept for it meanwhile, as on that provider alone.  A node that has crashed
-    on a rental begins at the top instead, where it may find a cheaper place.
-    """
-    life = life_of(node)
-    if is_live(node) or not has_own_failure(life) or life.is_misplaced or life.leaves:
-        return False
-    record = records.get(node.record.desired.provider)
-    if record is None or record.is_paid or record.set_aside_until:
-        return False
-    return not lifecycle_of(node).is_job
+def is_tied(node: ManagedNode) -> bool:
+    """Return whether a service's node has crashed, and takes a machine only from the same entry."""
+    return bool(life_of(node).goes_to) and not lifecycle_of(node).is_job
 
 
 def is_in_scheduler_queue(task: ManagedNode) -> bool:
@@ -109,7 +97,7 @@ def can_leave(task: ManagedNode) -> bool:
 
     A create of unknown outcome stays, because a cleanup would not settle it any sooner.
     """
-    if not is_live(task) or life_of(task).leaves:
+    if not is_live(task) or life_of(task).leaves or is_tied(task):
         return False
     return is_in_scheduler_queue(task) or (task.pending is None and holds_nothing(task))
 
@@ -119,10 +107,13 @@ def refused_at(task: ManagedNode, answer_time: timedelta = ANSWER_TIME) -> datet
     assert task.started_at is not None, f"{task.record.logical_node_id}: every attempt has a start"
     if task.record.lease is not None:  # Even an idle scheduler queues a job for a moment.
         return later(task.started_at, answer_time)
+    return task.started_at if is_turned_down(task) else later(task.started_at, ANSWER_TIME)
+
+
+def is_turned_down(task: ManagedNode) -> bool:
+    """Return whether the provider has answered the task's request with no room, or an error."""
     has_create_failed = task.retry.last_error_attempt == task.attempt
-    if has_create_failed or task.in_queue is InQueue.WAITING:
-        return task.started_at
-    return later(task.started_at, ANSWER_TIME)
+    return task.record.lease is None and (has_create_failed or task.in_queue is InQueue.WAITING)
 
 
 def doubled(span: timedelta, times: int) -> timedelta:
@@ -156,8 +147,8 @@ class Entry:
         """The machines of the entry's pool that no task has or awaits.  They may still boot."""
         self.unclaimed_requests: list[ManagedNode] = []
         """The nodes of that pool that ask for a machine, although their task has gone."""
-        self.returning: list[LogicalNodeId] = []
-        """The crashed nodes of a service that have no attempt, and keep their places here."""
+        self.returning: list[ManagedNode] = []
+        """The nodes of a service that have crashed here, and have yet to ask again."""
         self.rest = rest if rest is not None and rest.machines == self.machines else None
         # An attempt that ends without a machine cannot stay to show that the provider is full.
         for task in self.waiting:
@@ -224,25 +215,19 @@ def entries_now(
             entry.unclaimed_requests.append(node)
         else:
             entry.spares.append(node)
+    if not desired.lives[name].boot.is_job:
+        for node in tied_nodes(name, observed, desired):
+            if node.record.stage is DESTROYED and node.record.desired.provider in entries:
+                entries[node.record.desired.provider].returning.append(node)
     return [*entries.values()]
 
 
-def returning_nodes(
-    entry: Entry,
-    name: NodeGroupId,
-    records: Mapping[ProviderKind, TrackRecord],
-    observed: ClusterState,
-    desired: ExpandedShape,
-) -> list[LogicalNodeId]:
-    """Return the service's nodes whose next attempts are at the entry, within its `parallel`."""
-    names = []
-    for node_id in desired.members[name]:
-        node = observed.nodes.get(node_id)
-        if node is None or node.record.stage is not DESTROYED or node_id not in desired.nodes:
-            continue
-        if node.record.desired.provider == entry.provider and keeps_place(node, records):
-            names.append(node_id)
-    return names if entry.parallel is None else names[: max(0, entry.places())]
+def tied_nodes(
+    name: NodeGroupId, observed: ClusterState, desired: ExpandedShape
+) -> list[ManagedNode]:
+    """Return the service's wanted nodes that have crashed, and have not got a machine again."""
+    nodes = (observed.nodes.get(node) for node in desired.members[name] if node in desired.nodes)
+    return [node for node in nodes if node is not None and is_tied(node)]
 
 
 def count_queued(
@@ -264,7 +249,7 @@ def served_wait(
 
     A node that is losing its machine has waited for that entry once, and does not wait again.  Nor
     does one from before the service had a list, which has no `life`.  The nodes of a removed entry
-    share one wait, although a rolling update replaces them one by one.
+    share one wait, although a rolling update replaces them one by one.  A crash is no wait.
     """
     entries = desired.provider_lists[name]
     waits = []
@@ -275,6 +260,8 @@ def served_wait(
         entry = entries.get(node.record.desired.provider)
         if entry is None:
             waits.append(timedelta(0))
-        elif not is_live(node) and (node.life is None or not lacks_machine(node)):
+        elif not (is_live(node) or is_tied(node)) and (
+            node.life is None or not lacks_machine(node)
+        ):
             waits.append(entry.wait)
     return max(waits, default=None)

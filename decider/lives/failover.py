@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from cluster_reconciler.decider import tries
 from cluster_reconciler.decider.life import JobResult
 from cluster_reconciler.decider.lives.backlog import QueuedFailovers, Targets
-from cluster_reconciler.decider.lives.entries import lacks_machine
+from cluster_reconciler.decider.lives.entries import is_tied, lacks_machine
 from cluster_reconciler.decider.lives.failing_providers import (
     ProviderHistory,
     has_final_exit,
@@ -141,7 +141,7 @@ def failover_status(
     group = task.record.group_id
     entries = desired.provider_lists.get(group)
     has_failed = life.outcome is JobResult.FAILED
-    if entries is None or not (has_failed or life.goes_to or life.waited_in_vain):
+    if entries is None or is_tied(task) or not (has_failed or life.goes_to or life.waited_in_vain):
         return None
     if has_shown_success(task) and not has_failed:
         return None

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.decider.consequences import fold_fairly
 from cluster_reconciler.decider.lives.backlog import Survey
-from cluster_reconciler.decider.lives.entries import with_answer
+from cluster_reconciler.decider.lives.entries import is_tied, with_answer
 from cluster_reconciler.decider.lives.failing_providers import (
     ProviderHistory,
     with_provider_setback,
@@ -97,6 +97,8 @@ class _JobIndex:
         life = life_of(task)
         name = task.record.logical_node_id
         has_no_failure = not (life.provider_setbacks or life.goes_to or life.lacks)
+        if is_tied(task):
+            return
         if has_no_failure and (life.end is None or self.history.knows_success_of(name)):
             return
         self.records = None
@@ -238,12 +240,15 @@ class ListPolicy:
         replan: list[LogicalNodeId] = []
         for name in situation.desired.provider_lists:
             old = state.backlogs.get(name) or Backlog()
+            pauses = self._jobs[name].pauses
+            if not situation.desired.lives[name].boot.is_job:
+                pauses.follow_restarts(name, situation)
             if old.records is not (records := self._records(name, situation.desired)):
                 old = replace(old, records=records)
             step = self._advance(name, old, groups, situation)
             backlogs[name] = step.backlog
             notices += _changed_verdicts(name, step.backlog, self._jobs[name])
-            nodes += step.nodes
+            nodes += (*pauses.alarms(step.backlog, situation), *step.nodes)
             replan += (*step.backlog.assigned, *sorted(step.backlog.kept ^ old.kept))
             moments += step.moments
         return Revision(

@@ -1,12 +1,14 @@
 """A service that lists providers: where its nodes start, come back and return to."""
 
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.reports.provider_lists import entry_text
 from cluster_reconciler.actors.runtime.monitors.demand import RunDemand
+from cluster_reconciler.actors.service.changes.provisioning_errors import ProvisioningErrors
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.decider import expand_shape
 from cluster_reconciler.decider.lives.pins import repinned
@@ -299,6 +301,194 @@ def test_a_node_that_crashes_on_a_rental_begins_at_the_top():
     assert (world.places, world.rentals) == ({"lab": 1}, 1)
 
 
+NEW_MACHINE = {"restart_on": "new-machine"}
+
+
+def crashes_after(seconds, world, provider):
+    """Make each command that starts there from now on exit with 1.  Return those that have."""
+    crashed = []
+    provider = world.at[provider]
+    start = provider.lives.start
+
+    def start_and_crash(session, context):
+        known = len(provider.lives.started)
+        answer = start(session, context)
+        if len(provider.lives.started) > known:
+            life = provider.lives.started[-1]
+            world.after(seconds, lambda: crash(life))
+        return answer
+
+    def crash(life):
+        if life in provider.lives.running:
+            provider.exit(life.identity, 1)
+            crashed.append(life)
+
+    provider.lives.start = start_and_crash
+    return crashed
+
+
+def test_a_crash_loop_on_a_slow_scheduler_rents_nothing():
+    world = Workers(workers(3, entry("batch", 3), SPOT, **NEW_MACHINE), batch=9)
+    world.at["batch"].queue_time = timedelta(seconds=45)
+    world.run(4 * MINUTE)
+    crashed = crashes_after(10, world, "batch")
+
+    for name in world.on("batch"):
+        world.end_command(name, 1)
+        world.run(20)
+    world.run(8 * MINUTE)
+
+    assert len(crashed) > 9
+    assert world.rentals == 0
+
+
+def test_the_backoff_of_crashes_serves_no_wait():
+    world = running(workers(3, "lab", SPOT, **NEW_MACHINE), lab=3)
+    crashed = crashes_after(3, world, "lab")
+    for name in world.on("lab"):
+        world.end_command(name, 1)
+        world.run(7)
+    world.run(6 * MINUTE)
+    assert len(crashed) > 9
+    assert world.entry_status("spot").state == "closed"
+
+    world.at["lab"].slots = 0
+    world.run_until(lambda: world.entry_status("lab").state == "full", HOUR)
+
+    assert world.run_until(lambda: world.rentals, HOUR) == pytest.approx(5 * MINUTE, abs=1)
+
+
+@pytest.mark.parametrize("lab", [entry("lab"), entry("lab", 3)])
+def test_crashed_nodes_wait_for_a_slow_create_at_their_own_entry(lab):
+    world = running(workers(3, lab, entry("spot", 3), **NEW_MACHINE), lab=3)
+    world.slow(world.at["lab"].script.create(), 40, times=None)
+
+    for name in world.on("lab"):
+        world.end_command(name, 1)
+    until_whole(world)
+
+    assert (world.places, world.rentals) == ({"lab": 3}, 0)
+
+
+def test_a_crashed_node_goes_on_once_it_has_queued_for_the_later_entrys_wait():
+    world = running(workers(1, entry("batch", 1), SPOT, **NEW_MACHINE), batch=1)
+    world.at["batch"].slots = 0
+
+    world.end_command("g-0", 1)
+
+    assert 5 * MINUTE <= until_whole(world) < 6 * MINUTE
+    assert world.places == {"spot": 1}
+
+
+def test_a_crashed_node_goes_on_if_its_entry_stays_silent():
+    budget = Budget(per_hour=1)
+    service = workers(1, entry("spot", 1), "lab", **NEW_MACHINE)
+    world = running(service, budget=budget)
+    world.change(service, budget=Budget(per_hour=0.5))
+
+    world.end_command("g-0", 1)
+
+    assert 10 * MINUTE <= until_whole(world) < 11 * MINUTE
+    assert world.places == {"lab": 1}
+
+
+def test_a_crashed_node_that_is_refused_has_served_the_wait_of_its_entry():
+    world = running(workers(1, "lab", SPOT, DEMAND, **NEW_MACHINE), lab=0)
+    world.at["spot"].slots = 0
+
+    world.end_command("g-0", 1)
+
+    assert 5 * MINUTE <= until_whole(world) < 6 * MINUTE
+    assert world.places == {"demand": 1}
+
+
+def test_a_crashed_node_returns_to_its_closed_entry_also_after_a_takeover():
+    world = running(workers(1, "lab", SPOT, **NEW_MACHINE), lab=0)
+    world.end_command("g-0", 1)
+    world.run_until(lambda: not world.live, MINUTE)
+
+    world.take_over(1)
+
+    assert until_whole(world) < MINUTE
+    assert world.places == {"spot": 1}
+
+
+def test_a_waiting_node_does_not_take_the_place_of_a_crashed_one():
+    world = Workers(workers(2, entry("lab", 1), SPOT, **NEW_MACHINE))
+    world.run(MINUTE)
+
+    world.end_command("g-0", 1)
+    world.run(MINUTE)
+
+    assert world.on("lab") == ["g-0"]
+
+
+@pytest.mark.parametrize(
+    ("lab", "keys"), [([], {}), ([entry("lab", 1)], {}), ([entry("lab", 1)], {"command": "new"})]
+)
+def test_a_crashed_node_goes_on_if_an_edit_takes_its_place(lab, keys):
+    spot = entry("spot", 2)
+    world = running(workers(2, entry("lab", 2), spot, **NEW_MACHINE))
+    world.end_command("g-1", 1)
+    world.run_until(lambda: len(world.live) == 1, MINUTE)
+
+    world.change(workers(2, *lab, spot, **keys, **NEW_MACHINE))
+
+    assert until_whole(world) < MINUTE
+    assert world.places["spot"] == 2 - len(lab)
+
+
+def test_crashes_on_new_machines_do_not_prolong_a_stay():
+    world = running(workers(1, "lab", entry("batch", 1, stay=HOUR), **NEW_MACHINE), lab=0, batch=1)
+    world.at["lab"].slots = 1
+    world.run(50 * MINUTE)
+
+    world.end_command("g-0", 1)
+    world.run(11 * MINUTE)
+
+    assert world.places == {"lab": 1}
+
+
+def test_a_crash_on_the_same_machine_opens_no_entry_for_a_node_that_waits():
+    world = running(workers(1, "lab", SPOT), lab=1)
+    world.run(HOUR)
+    world.change(workers(2, "lab", SPOT))
+
+    world.end_command("g-0", 1)
+    world.run(4 * MINUTE)
+
+    assert (world.places, world.rentals) == ({"lab": 1}, 0)
+
+
+def slots_kept(world, name):
+    demand = RunDemand(world.cluster.clock, lambda: world.wanted, lambda: world.cluster.state)
+    return [provider for provider in world.at if demand.needs_slot(name, provider)]
+
+
+def test_a_node_keeps_its_slot_between_two_machines_until_it_goes_elsewhere():
+    world = running(workers(1, "lab", entry("spot", 1), **NEW_MACHINE), lab=1)
+
+    world.end_command("g-0", 1)
+    world.run_until(lambda: not world.live, MINUTE)
+    assert slots_kept(world, "g-0") == ["lab"]
+
+    world.at["lab"].slots = 0
+    until_whole(world)
+    assert slots_kept(world, "g-0") == ["spot"]
+
+
+def test_a_lost_node_keeps_its_slot_only_while_its_entry_may_be_asked():
+    world = Workers(workers(2, "lab", SPOT), lab=1)
+    world.run(MINUTE)
+    world.at["lab"].slots = 0
+    alone = running(workers(1, "lab", SPOT), lab=1)
+
+    world.vanish("lab")
+    alone.vanish("lab")
+
+    assert (slots_kept(world, "g-0"), slots_kept(alone, "g-0")) == ([], ["lab"])
+
+
 def never_boots(world):
     world.at["spot"].endpoint_delay = timedelta(days=9)
 
@@ -340,6 +530,48 @@ def test_an_entry_with_working_nodes_is_asked_again_after_its_pause():
     world.at["spot"].endpoint_delay = timedelta(0)
 
     assert until_whole(world) > 30 * MINUTE
+
+
+def test_a_crashed_node_returns_to_its_paused_entry():
+    entries = entry("spot", 2), entry("demand", 2)
+    world = running(workers(1, *entries, **NEW_MACHINE))
+    never_boots(world)
+    world.change(workers(2, *entries, **NEW_MACHINE))
+    until_whole(world)
+    world.at["spot"].endpoint_delay = timedelta(0)
+
+    world.end_command("g-0", 1)
+    until_whole(world)
+
+    assert world.on("spot") == ["g-0"]
+
+
+def test_restarting_a_node_that_is_down_ends_the_pause():
+    world = Workers(workers(1, entry("spot", 1)))
+    never_boots(world)
+    world.run(50 * MINUTE)
+
+    world.order("restart", "g-0")
+    world.run(50 * MINUTE)
+
+    assert world.rentals == 3 + 3
+
+
+@pytest.mark.parametrize(("others", "alarms"), [([], 1), (["lab"], 0)])
+def test_a_pause_is_announced_as_blocked_if_no_entry_is_left(others, alarms):
+    world = Workers(workers(1, entry("spot", 1), *others))
+    never_boots(world)
+
+    world.run(50 * MINUTE)
+
+    blocked = [event for event in world.cluster.events if event.kind == "blocked"]
+    assert [event.node for event in blocked] == ["g-0"] * alarms
+    assert all("after `restart g-0`" in event.text for event in blocked)
+    errors = ProvisioningErrors()
+    errors.goes_on = True
+    for event in blocked:
+        errors.hear(event, SimpleNamespace(internals=SimpleNamespace(generation=1)))
+    assert ("g-0 gets no machine" in (errors.why_stalled(world.status()) or "")) == bool(alarms)
 
 
 def test_an_edit_of_the_entry_ends_its_pause():
@@ -472,6 +704,46 @@ def test_the_next_node_returns_only_after_min_healthy_time():
     assert world.places == {"lab": 2}
 
 
+def test_no_node_follows_one_that_crashes_soon_after_its_return():
+    world = running(workers(3, "lab", SPOT_FOR_AN_HOUR), lab=0)
+    world.at["lab"].slots = 3
+    crashed = crashes_after(4, world, "lab")
+
+    world.run(HOUR + 5 * MINUTE)
+
+    assert len(crashed) > 3
+    assert len(world.on("spot")) == 2
+
+
+@pytest.mark.parametrize(("room", "place"), [(Room.UNKNOWN, "spot"), (Room.FREE, "lab")])
+def test_a_node_leaves_a_paused_entry_only_for_room_that_was_seen(room, place):
+    entries = "lab", entry("spot", 2, stay=HOUR)
+    world = running(workers(1, *entries), lab=0)
+    never_boots(world)
+    world.change(workers(2, *entries))
+    world.run(50 * MINUTE)
+    world.change(workers(1, *entries))
+    world.at["lab"].slots = int(room is Room.FREE)
+    world.at["lab"].room_for = lambda _identity, _spec: room
+
+    world.run(20 * MINUTE)
+
+    assert world.places == {place: 1}
+
+
+@pytest.mark.parametrize(("first", "room"), [("lab", Room.UNKNOWN), ("demand", Room.FREE)])
+def test_no_node_gives_up_a_rental_that_a_lowered_per_hour_would_not_replace(first, room):
+    service = workers(2, entry(first, 2), entry("spot", 2, stay=HOUR))
+    world = running(service, budget=Budget(per_hour=2), **{first: 0})
+    world.at[first].room_for = lambda _identity, _spec: room
+    before = world.live
+
+    world.change(service, budget=Budget(per_hour=1))
+    world.run(HOUR + 10 * MINUTE)
+
+    assert world.live == before
+
+
 # -- edits and takeovers --------------------------------------------------------------------------
 
 
@@ -549,6 +821,28 @@ def test_a_first_list_replaces_the_nodes_in_turn_and_they_do_not_wait_for_their_
 def test_no_restart_refuses_an_edit_of_the_list_that_displaces_a_node(entries, is_refused):
     world = running(workers(3, "lab", SPOT), lab=1)
     edit = world.cluster.state.nodes, world.wanted, expand_shape(shape(workers(3, *entries)))
+
+    if is_refused:
+        with pytest.raises(ShapeError, match="the service g would have to restart"):
+            repinned(*edit, pins_begun=True)
+    else:
+        assert not repinned(*edit, pins_begun=True).shape.pinned
+
+
+@pytest.mark.parametrize(
+    ("had", "first", "stay", "is_refused"),
+    [
+        (None, [], HOUR, True),
+        (HOUR, [], MINUTE, True),
+        (HOUR, [entry("batch", 1)], HOUR, True),
+        (HOUR, [], 2 * HOUR, False),
+        (HOUR, [], None, False),
+    ],
+)
+def test_no_restart_refuses_an_edit_that_ends_a_stay_sooner(had, first, stay, is_refused):
+    world = running(workers(1, "lab", entry("spot", 1, stay=had)), lab=0)
+    new = expand_shape(shape(workers(1, *first, "lab", entry("spot", 1, stay=stay))))
+    edit = world.cluster.state.nodes, world.wanted, new
 
     if is_refused:
         with pytest.raises(ShapeError, match="the service g would have to restart"):

@@ -69,7 +69,8 @@ class Workers(World):
         for kind, count in slots.items():
             self.at[kind].slots = count
 
-    def change(self, *groups):
+    def change(self, *groups, budget=None):
+        self._budget = budget or self._budget
         new = shape(*groups, generation=NEXT_GENERATION)
         self.cluster.update_desired(replace(new, budget=self._budget))
         self.settle()
