@@ -12,7 +12,7 @@ pytestmark = pytest.mark.process
 
 def write(provider):
     Path("cluster.toml").write_text(
-        "name = 'job'\n"
+        "name = 'job'\nretry.stable_after = '1s'\n"
         "[providers.a]\nkind = 'process'\nenv.AT = 'a'\n"
         "[providers.b]\nkind = 'process'\nenv.AT = 'b'\n"
         f"[groups.w]\ncount = 2\nprovider = {provider}\n"

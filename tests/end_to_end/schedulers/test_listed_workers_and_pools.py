@@ -29,7 +29,7 @@ image = "pytorch/pytorch"
 WORKERS = """
 name = "job"
 budget = { per_hour = 2 }
-retry = { initial_delay = "1s", max_delay = "1s" }
+retry = { initial_delay = "1s", max_delay = "1s", stable_after = "1s" }
 [providers.lab]
 kind = "ssh"
 hosts = ["h0"]
