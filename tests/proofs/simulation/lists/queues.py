@@ -21,6 +21,8 @@ class Queues:
         """By group and provider, the time and the answer of each look of this reconciler."""
         self._hopes = {}
         """For each task that has left a queue in this instant, the entries that justify it."""
+        self._earlier_hopes = {}
+        """The same for moves that a kill or a slow cleanup has delayed.  They bind no task."""
         self._visits = {}
         """By group and provider, when a task from a queue has last asked there."""
 
@@ -30,19 +32,23 @@ class Queues:
 
     def killed(self):
         self._looks.clear()
-        self._hopes.clear()
+        self._delay_moves()
         self._visits.clear()
 
     def edited(self):
         self._visits.clear()
 
     def at_rest(self):
-        self._hopes.clear()
+        self._delay_moves()
         for name, group in self._laws.groups.items():
             stays = self._laws.stays_of(group)
             if all(stay.machine_at or stay.ended_at for stay in stays):
                 for provider in group.provider_names:
                     self._visits.pop((name, provider), None)
+
+    def _delay_moves(self):
+        self._earlier_hopes |= self._hopes
+        self._hopes.clear()
 
     def _latest_looks(self, group, provider):
         """Return the last answer before this instant, and those that may still be on their way."""
@@ -83,9 +89,11 @@ class Queues:
 
     def asked(self, stay):
         hopes = self._hopes.pop(stay.identity.node, None)
-        if hopes is None:
-            return
+        earlier_hopes = self._earlier_hopes.pop(stay.identity.node, ())
         provider = stay.provider.kind
+        if hopes is None:
+            stay.is_visit = provider in earlier_hopes
+            return
         left = self._laws.tasks[stay.identity.node].stays[-2]
         stay.is_visit = provider in hopes
         if self._may_be_dismissed(left):
@@ -94,9 +102,10 @@ class Queues:
         self._laws.require(stay.is_visit, breach)
         visited_at = self._visits.get((stay.group.group_id, provider))
         is_repeated = visited_at and self._changed_at(stay.group, provider) < visited_at
-        self._laws.require(not is_repeated, f"{stay} repeats a vain visit")
+        is_way_back = provider in self._ways_back(left)
+        self._laws.require(is_way_back or not is_repeated, f"{stay} repeats a vain visit")
         self._visits[stay.group.group_id, provider] = stay.asked_at
-        if provider in self._ways_back(left):
+        if is_way_back:
             self._laws.seen["task: goes back to the earlier queue"] += 1
         elif Room.FREE in self._latest_looks(stay.group, provider):
             self._laws.seen["task: leaves a queue for room that was seen"] += 1
