@@ -111,6 +111,11 @@ PROOFS = {
         "jobs that list free, queueing, paid and broken providers, with kills, budgets and edits",
         "tests.proofs.simulation --lists --seeds 2000 --first SEED --workers N",
     ),
+    "lasting-lists": Proof(
+        "services and jobs with reuse that list providers, with losses, kills, budgets and edits",
+        """tests.proofs.simulation --lists --services --seeds 2000 --first SEED --workers N
+        tests.proofs.simulation --lists --pools --seeds 2000 --first SEED --workers N""",
+    ),
     "release-traces": Proof(
         "simulated lives that 0.7.0 has recorded replay as equal",
         "tests.proofs.release_traces --workers N",

@@ -130,13 +130,16 @@ class World(SteppingWorld):
         self.executors.inherited = first.leases
         cluster._world.recording = None
         shape = replace(shape, pinned=first.shape.pinned, former=first.shape.former)
-        driver = Driver(shape, retry, first_attempt=first.first_attempt, check_invariants=True)
+        driver = self.new_driver(shape, retry, first.first_attempt)
         driver.inherit(first.inherited, self.now)
         actor = DriverActor(system, driver, cluster._world, cluster._after)
         cluster._driver, cluster._actor, cluster._ends = driver, actor, JobEnds(driver)
         cluster._world.note, cluster._world.tell, cluster._world.wake = actor.note, actor.tell, None
         cluster.trigger()
         self.settle()
+
+    def new_driver(self, shape, retry, first_attempt):
+        return Driver(shape, retry, first_attempt=first_attempt, check_invariants=True)
 
 
 def _listing_of(provider):

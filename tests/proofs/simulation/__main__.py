@@ -27,6 +27,8 @@ from tests.proofs.simulation.jobs import pools
 from tests.proofs.simulation.jobs import world as jobs_world
 from tests.proofs.simulation.jobs.schedule import KINDS, Scenario, draw_jobs
 from tests.proofs.simulation.kills import KILL, with_kills
+from tests.proofs.simulation.lasting import pool_laws, service_laws
+from tests.proofs.simulation.lasting.schedule import Reusing, Service, draw_reusing, draw_service
 from tests.proofs.simulation.lists import laws as list_laws
 from tests.proofs.simulation.lists.schedule import Listed, draw_listed
 from tests.proofs.simulation.nights.laws import SEEN
@@ -42,8 +44,10 @@ FAILURES_SHOWN = 5
 
 def main(arguments=None):
     asked = _parser().parse_args(arguments)
-    if asked.lists and (asked.kills or asked.budget or asked.nights or asked.pools):
-        _parser().error("--lists draws its own kills and budgets; give it alone")
+    if asked.lists and (asked.kills or asked.budget or asked.nights):
+        _parser().error("--lists draws its own kills and budgets; add only --services or --pools")
+    if asked.services and (asked.pools or not asked.lists):
+        _parser().error("--services goes with --lists alone")
     asked.jobs |= asked.budget or asked.nights or asked.pools or asked.lists
     if asked.pools and asked.nights:
         _parser().error("the machines of --nights take no turns; leave out --pools")
@@ -86,8 +90,9 @@ def _parser():
     add("--jobs", action="store_true", help="groups with a lifecycle; by default in liveness mode")
     add("--budget", action="store_true", help="as --jobs, on rented machines under a budget")
     add("--nights", action="store_true", help="as --jobs, with long absences and checkpoints")
-    add("--pools", action="store_true", help="as --jobs or --budget, and tasks reuse machines")
+    add("--pools", action="store_true", help="as --jobs, --budget or --lists, with reuse")
     add("--lists", action="store_true", help="jobs list providers; with kills, budgets and edits")
+    add("--services", action="store_true", help="with --lists: a service has the list")
     add("--workers", type=number, default=1, help="processes (1)")
     add("--mode", choices=list(Mode), help="one mode only")
     add("--digest", action="store_true", help="and print one fingerprint of all traces")
@@ -108,6 +113,10 @@ def _live(asked, keep, seed_and_mode):
     options = {"moves": keep, "faults": keep, "plans_alone": asked.plans_alone}
     if not asked.jobs:
         life = draw(seed, asked.nodes)
+    elif asked.services:
+        life = draw_service(seed)
+    elif asked.lists and asked.pools:
+        life = draw_reusing(seed)
     else:
         drawn = draw_rented if asked.budget else draw_night if asked.nights else draw_jobs
         if asked.lists:
@@ -117,9 +126,16 @@ def _live(asked, keep, seed_and_mode):
     return run(with_kills(life) if asked.kills else life, mode, digest=asked.digest, **options)
 
 
+def _must_be_seen(asked):
+    if asked.services:
+        return service_laws.SEEN
+    if asked.lists:
+        return pool_laws.SEEN if asked.pools else list_laws.SEEN
+    return LAWS * asked.budget + (*SEEN,) * asked.nights + pools.SEEN * asked.pools
+
+
 def _report(asked, outcomes, keep=None):
-    laws = LAWS * asked.budget + (*SEEN,) * asked.nights + pools.SEEN * asked.pools
-    laws += list_laws.SEEN * asked.lists
+    laws = _must_be_seen(asked)
     totals, begun, interrupted = Totals(jobs=asked.jobs, laws=laws), time.monotonic(), False
     try:
         for outcome in outcomes:
@@ -200,8 +216,8 @@ def replay_command(outcome, keep=None, nodes=None):
     )
     size += " --pools" * (isinstance(outcome.life, Scenario) and outcome.life.is_pooled)
     size += " --kills" * any(move.kind == KILL for move in outcome.life.moves)
-    if isinstance(outcome.life, Listed):
-        size = " --lists"
+    lists = {Listed: " --lists", Service: " --lists --services", Reusing: " --lists --pools"}
+    size = lists.get(type(outcome.life), size)
     kept = f" --keep '{','.join(keep)}'" if keep is not None else ""
     return f"{COMMAND} --seed {outcome.life.seed}{size} --mode {outcome.mode}{kept}"
 

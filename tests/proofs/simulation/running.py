@@ -24,6 +24,10 @@ from tests.proofs.simulation.jobs.oracle import JobsOracle
 from tests.proofs.simulation.jobs.schedule import Scenario
 from tests.proofs.simulation.jobs.world import JobsWorld
 from tests.proofs.simulation.kills import KILL, KilledWorld
+from tests.proofs.simulation.lasting.pools import PoolWorld
+from tests.proofs.simulation.lasting.schedule import Lasting, Service
+from tests.proofs.simulation.lasting.services import ServiceWorld
+from tests.proofs.simulation.lasting.world import NoOracle
 from tests.proofs.simulation.lists import liveness as lists_liveness
 from tests.proofs.simulation.lists.schedule import Listed
 from tests.proofs.simulation.lists.world import ListOracle, ListWorld
@@ -115,6 +119,9 @@ def _parts(life):
     """Its world, its oracle, and what shows its liveness."""
     if isinstance(life, budget.Rented):
         return budget.RentedWorld, JobsOracle, budget.show
+    if isinstance(life, Lasting):
+        kind = ServiceWorld if isinstance(life, Service) else PoolWorld
+        return kind, NoOracle, kind.show
     if isinstance(life, Listed):
         return ListWorld, ListOracle, lists_liveness.show
     if isinstance(life, Night):
@@ -131,6 +138,8 @@ def _one_move(world, oracle, move):
         world.run(wait)
     if move.kind == KILL:
         world.kill(oracle, move)
+    elif isinstance(world.life, Lasting):
+        world.play(move)
     else:
         act(world, move)
     if move.name in world.life.halfway:
