@@ -130,6 +130,11 @@ class PrintedReader:
         self._reader.elsewhere[""] = log
         self._progress = _Progress(scanner)
 
+    @property
+    def starts_over(self) -> bool:
+        """Return whether the step has fallen within a try, in the lines that were read."""
+        return self._progress.scanner.starts_over
+
     def read(self, attempt: int) -> Printed | None:
         """Return the numbers of the latest try in `attempt`, or None if that has no log."""
         starts = [start for start in self._reader.starts("") if start[0] == attempt]

@@ -108,6 +108,8 @@ class _History(Struct):
     """The names that have matched in a bar that Rich drew without a terminal."""
     has_plain_table: bool = False
     """Whether Rich drew a table without a terminal, as Lightning does before it trains."""
+    starts_over: bool = False
+    """Whether the step has fallen within a try, as one does that is counted anew in each epoch."""
 
 
 class Scanner(Struct):
@@ -194,9 +196,14 @@ class Scanner(Struct):
         history, earlier, self.earlier = self._history(), self.earlier, None
         if history.first_step is None:
             history.first_step = step
+        if history.step is not None and step < history.step:
+            history.starts_over = True
         if earlier and earlier.first_step is not None and step > earlier.first_step:
             # Checkpoints at even intervals lose at most half of the work.
             if step >= (earlier.step or 0) / 2 and history.unconfirmed is None:
+                if self.first_rung:  # No trial is judged by work that it has lost.
+                    earlier.points.drop_from(step)
+                    earlier.held = {}
                 for name, series in history.points.series().items():
                     earlier.points.add(name, step, series.last)
                 history = self.history = earlier
@@ -217,6 +224,11 @@ class Scanner(Struct):
         if history.step is not None:
             found[STEP] = Series((), (), history.step, nan, nan)
         return {name: found[name] for name in self.patterns if name in found}
+
+    @property
+    def starts_over(self) -> bool:
+        """Return whether the same step may stand for several points of the training."""
+        return self._history().starts_over
 
     def doubts(self) -> list[str]:
         """Return the reasons why the numbers may not be exact, as notes for the user."""

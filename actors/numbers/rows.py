@@ -74,6 +74,8 @@ class Numbers:
         self.cells: dict[str, Cell] = {}
         self.collector = Collector(first_rung=self._first_rung)
         self.has_steps = False
+        self.with_steps: set[str] = set()
+        """The names of the series that have a point with a step of its own."""
         self._note = note
         self._stopped: _StoppedColumns | None = None
         self._first: dict[str, float] = {}
@@ -108,6 +110,8 @@ class Numbers:
             self.cells[name] = cell
             if type(cell) is float or (type(cell) is int and abs(cell) < INTEGER_MAX):
                 self.collector.add(name, step, cell)
+                if step is not None:
+                    self.with_steps.add(name)
 
     def add_row(self, row: dict[str, Cell], prefix: str = "") -> None:
         """Add a row's values, with `prefix` before their names.  Pass no empty cells."""

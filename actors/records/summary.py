@@ -101,9 +101,10 @@ class SummaryReader:
     def has_steps(self, name: str) -> bool:
         """Return whether the points of the series `name` have steps, and are not just counted."""
         read = [file.numbers for file in self._files.values()]
+        if holders := [numbers for numbers in read if name in numbers.collector]:
+            return all(name in numbers.with_steps for numbers in holders)
         # A column that `merged` has named after its file is in no collector.
-        holders = [numbers for numbers in read if name in numbers.collector] or read
-        return all(numbers.has_steps for numbers in holders)
+        return all(numbers.has_steps for numbers in read)
 
     def _parse(
         self,

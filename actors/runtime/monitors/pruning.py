@@ -107,7 +107,7 @@ class _Sweep:
         values: RungValues = {}
         if not isinstance(found, Lack):
             values = found
-        elif found is not Lack.RUNG:  # A file may be missing for a moment, or for good.
+        elif found in {Lack.NUMBER, Lack.STEP}:  # A file may be missing for a moment, or for good.
             values = own.rungs.values
         own.lack = found if isinstance(found, Lack) and not values else None
         # A trial is recorded as pruned while it still runs.
@@ -158,6 +158,8 @@ class _Sweep:
 def _words_for(lack: Lack, prune: Prune, *, is_printed: bool) -> tuple[str, str]:
     if lack is Lack.RUNG:
         return f"without {prune.number} at the first rung, step {prune.after}", "lower prune.after"
+    if lack is Lack.RISING_STEP:
+        return "with a step that has started over", 'count the epochs, as with step = "epoch {}"'
     missing = prune.number if lack is Lack.NUMBER else f"a step for {prune.number}"
     remedy = "compare its log with the patterns in scalars"
     if not is_printed:

@@ -1,6 +1,5 @@
 """Reads the number of `prune` from a trial's log or summary, with the readers of `results`."""
 
-from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from enum import Enum, auto
 from hashlib import sha256
@@ -27,6 +26,7 @@ class Lack(Enum):
 
     NUMBER = auto()
     STEP = auto()
+    RISING_STEP = auto()
     RUNG = auto()
 
 
@@ -79,7 +79,9 @@ class PrintedTrial:
                 return Lack.NUMBER
             if STEP not in printed.series:
                 return Lack.STEP
-            return _up_to(printed.series[prune.number], printed.series[STEP].last)
+            if self._readers[log].starts_over:
+                return Lack.RISING_STEP
+            return printed.series[prune.number]
         return Lack.NUMBER
 
     def _logs_of(self, job: JobRecord) -> Iterator[Path]:
@@ -87,12 +89,6 @@ class PrintedTrial:
             yield output_folder(self._run_folder, job.node)
         for home in self._homes:
             yield output_folder(Path(logs_folder(home, job.start)), job.ran_as or job.node)
-
-
-def _up_to(series: Series, step: float) -> Series:
-    """Drop the points that an earlier try made after the checkpoint from which this one went on."""
-    kept = bisect_right(series.steps, step)
-    return Series(series.steps[:kept], series.values[:kept], series.last, series.min, series.max)
 
 
 class SummaryTrial:

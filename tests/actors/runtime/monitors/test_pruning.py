@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler import Group, ShapeFileError
 from cluster_reconciler.actors.driver.view import DriverView
+from cluster_reconciler.actors.numbers.printed import Scanner
 from cluster_reconciler.actors.numbers.series import Collector
 from cluster_reconciler.actors.records.live import Label, write_label
 from cluster_reconciler.actors.runtime.monitors.pruning import Pruning
@@ -110,7 +111,13 @@ def test_a_poor_trial_is_pruned_once_it_has_lost_in_two_rounds(sweep):
 
 
 @pytest.mark.parametrize(
-    ("header", "rows"), [("step,other", ["10,9"]), ("loss", ["9"] * 20), ("step,loss", ["9,9"])]
+    ("header", "rows"),
+    [
+        ("step,other", ["10,9"]),
+        ("loss", ["9"] * 20),
+        ("step,loss", ["9,9"]),
+        ("step,other,loss", [row for step in range(20) for row in (f"{step},1,", ",,9")]),
+    ],
 )
 def test_a_trial_without_the_number_the_step_or_the_rung_is_not_judged(sweep, header, rows):
     sweep.write(2, *rows, header=header)
@@ -141,6 +148,28 @@ def test_a_retry_is_not_judged_by_the_rows_that_its_first_try_has_left(sweep):
 
     sweep.write(2, "5,9", "10,9", "5,8", "10,7")
     assert sweep.pruned() == ["t-2"] and sweep.records[2].rungs.values == {10: 7}
+
+
+def scanned(*tries):
+    scanner = Scanner({"step": "step {}", "loss": "loss {}"}, first_rung=PRUNE.after)
+    for lines in tries:
+        scanner.restart()
+        for line in lines:
+            scanner.take(line)
+    return scanner
+
+
+def test_a_resumed_try_is_not_judged_by_what_was_printed_after_its_checkpoint():
+    scanner = scanned(["step 10 loss 0.5", "step 20 loss nan"], ["step 15", "step 20"])
+
+    loss = scanner.series()["loss"]
+
+    assert rung_values(PRUNE, loss.steps, loss.values, {}) == {10: 0.5}
+    assert not scanner.starts_over
+
+
+def test_a_step_that_is_counted_anew_in_each_epoch_is_noticed():
+    assert scanned(["step 10 loss 3", "step 20 loss 2", "step 10 loss 1"]).starts_over
 
 
 def test_a_later_reconciler_compares_with_the_recorded_values(sweep):
