@@ -358,8 +358,8 @@ def _cells_of(record: JobRecord | None) -> object:
     if record is None:
         return None
     printed = (record.printed or PrintedNumbers()).numbers
-    last = {name: float(extremes[0]) for name, extremes in printed.items()}
-    return record.outcome, sorted(record.numbers.items()), sorted(last.items())
+    curves = {name: [*map(float, ends)] for name, ends in (record.extremes | printed).items()}
+    return record.outcome, sorted(record.numbers.items()), sorted(curves.items())
 
 
 def _result_of(record: JobRecord | None) -> str:

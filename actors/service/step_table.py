@@ -6,6 +6,7 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.run_dir.summaries import Summaries
+from cluster_reconciler.actors.numbers.printed import STEP
 from cluster_reconciler.actors.runtime.results_files import Folders
 from cluster_reconciler.actors.service.own_files import OwnRunFiles
 from cluster_reconciler.actors.service.own_run import ClusterSource
@@ -21,7 +22,11 @@ def step_table(files: OwnRunFiles, folders: Folders) -> bytes:
     judged = source.judged(status)
     if not folders:  # Without any name, the table would have all jobs of the run.
         judged = replace(judged, status=replace(judged.status, nodes=()))
-    table = Summaries().table(judged, [*folders], source.files())
+    summaries = Summaries()
+    numbers = summaries.table(judged, [*folders], source.files()).numbers
+    # A trial is pruned by its best value, so a step must be able to choose by that too.
+    extremes = [f"{name}.{end}" for name in numbers if name != STEP for end in ("min", "max")]
+    table = summaries.table(judged, [*folders], source.files(), extremes)
     rows = (row | {str(table.folder): folders[str(row["node"])]} for row in table.rows)
     table = replace(table, rows=tuple(rows), moved={})
     return json.dumps(msgspec.to_builtins(table)).encode() + b"\n"

@@ -663,7 +663,8 @@ def test_a_resuming_start_runs_a_chosen_success_and_the_steps_after_it():
     ("edit", "keys", "is_stale"),
     [
         ({"duration": 9.0, "cost": 1.0, "outputs": "elsewhere"}, Lifecycle(retries=1), False),
-        ({"printed": PrintedNumbers({"loss": (1.0, 0, 5)}, ("doubt",))}, None, False),
+        ({"printed": PrintedNumbers({"loss": (1.0, 1, 1)}, ("doubt",))}, None, False),
+        ({"printed": PrintedNumbers({"loss": (1, 0, 1)})}, Lifecycle(), True),
         ({"printed": PrintedNumbers({"loss": ("nan", 1, 1)})}, Lifecycle(), True),
         ({"numbers": {"accuracy": 0.5}}, Lifecycle(), True),
         ({}, Lifecycle(scalars={"loss": "val {}"}), True),

@@ -76,6 +76,11 @@ def test_a_corrected_pattern_repeats_just_the_step_with_the_rows_of_the_earlier_
     (folder / "trials.json").write_text("mine")
     user("up")
     first, shown = picked(folder), user.json("results trial")
+    for table_row, row in zip(first["table"]["rows"], shown["rows"], strict=True):
+        assert table_row.pop("loss.min") == table_row.pop("loss.max") == row["loss"]
+    for key in "columns", "numbers":
+        first["table"][key].remove("loss.min")
+        first["table"][key].remove("loss.max")
     for row in shown["rows"]:
         row["folder"] = os.path.relpath(row["folder"], folder)
     assert (first["table"], first["model"]) == (shown, "1")
