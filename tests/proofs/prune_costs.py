@@ -65,7 +65,8 @@ class Optuna:
         rung, rest = divmod(len(curve), self.after)
         if rest or rung.bit_count() != 1:  # It decides only at the rungs, and is slow to ask.
             return ()
-        self.trials[trial].report(curve[-1], len(curve))
+        # Both rules get the best value so far, by which the winner is chosen too.
+        self.trials[trial].report(min(curve), len(curve))
         return {trial} & running if self.trials[trial].should_prune() else ()
 
 
