@@ -29,7 +29,7 @@ _EXAMPLES = {
     "choice": '["adam", "sgd"]',
 }
 _KINDS = "uniform, log_uniform, int, choice or files"
-_WANDB_KEYS = {"distribution", "min", "max", "values", "value"}
+_WANDB_KEYS = {"distribution", "min", "max", "values", "value", "mu", "sigma"}
 _WANDB_DISTRIBUTIONS = {
     "uniform": "uniform",
     "int_uniform": "int",
@@ -143,6 +143,8 @@ def _number(written: object) -> Decimal | None:
 
 def _in_our_notation(table: dict[str, object]) -> str:
     """Return advice on how to write a parameter of a W&B sweep."""
+    if "probabilities" in table:
+        return "write { choice = [...] }, and repeat a value to give it more weight"
     if "values" in table:
         return "write { choice = [...] } to draw one of the values, or just the list to run each"
     if "value" in table:
@@ -152,9 +154,10 @@ def _in_our_notation(table: dict[str, object]) -> str:
     distribution = table.get("distribution", default)
     if distribution == "log_uniform":  # There it takes the natural logarithms of the ends.
         return "write { log_uniform = [MIN, MAX] }, with the values, not their logarithms"
-    if not isinstance(distribution, str) or distribution not in _WANDB_DISTRIBUTIONS:
+    is_known = isinstance(distribution, str) and distribution in _WANDB_DISTRIBUTIONS
+    if not is_known or not table.keys().isdisjoint(("q", "mu", "sigma")):
         return "no range has that distribution; list its values, as in { choice = [16, 32, 64] }"
     shown = "MIN, MAX"
     if None not in map(_number, ends):
         shown = ", ".join(described(end).strip('"') for end in ends)
-    return f"write {{ {_WANDB_DISTRIBUTIONS[distribution]} = [{shown}] }}"
+    return f"write {{ {_WANDB_DISTRIBUTIONS[str(distribution)]} = [{shown}] }}"

@@ -66,6 +66,7 @@ def judge_lists(each: CheckedOnEach, *, is_whole: bool) -> None:
                 _judge_reuse(each, path, group)
             else:
                 _judge_stays(each, path)
+                _judge_room(each, path, group)
         _judge_failover(each, path, group)
     _judge_addresses(each, listed)
 
@@ -83,6 +84,14 @@ def _judge_stays(each: CheckedOnEach, path: Path) -> None:
         if kind_of(entry.kind).rents and not entry.stay:
             cause = f"nodes on {entry.name} keep their rentals when an earlier entry has room again"
             each.document.notice(entry.path, f'{cause}; with stay = "1h" they return')
+
+
+def _judge_room(each: CheckedOnEach, path: Path, group: RunNodeGroupSpec) -> None:
+    """Add a notice if the entries' limits keep a service from ever converging."""
+    room = sum(entry.parallel or group.count for entry in group.providers)
+    if room < group.count:
+        cause = f"its entries allow only {room} of {group.count} nodes, so the others never start"
+        each.document.notice((*path, "provider"), f"{cause}; raise a parallel, or lower count")
 
 
 def _judge_failover(each: CheckedOnEach, path: Path, group: RunNodeGroupSpec) -> None:

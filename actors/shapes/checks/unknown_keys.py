@@ -75,6 +75,7 @@ _NAMES = _TABLES | _by_word({
     "silence_limit": "no_output_timeout inactivity_timeout",
     "parallel": "parallelism max_parallel max-parallel concurrency",
     "matrix": "parameters param_space search_space",
+    "prune": "early_terminate early_stopping pruner",
     "samples": "num_samples n_samples n_trials num_trials max_trials trials run_cap",
     "together": "gang gang_scheduling",
     "after": "needs dependency dependencies",

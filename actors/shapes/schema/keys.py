@@ -200,6 +200,7 @@ _IN_MESSAGES: dict[type, Keys] = {
         "maximize": Key("In place of minimize: the number that is better if it is higher."),
         "after": Key(
             "The step at which trials are first compared.  They are again at each doubling.",
+            hint="give the step by which good and poor trials differ, such as after = 1000",
             bounds=(1, 10**15),  # Some programs count their steps in tokens.
         ),
     },

@@ -65,6 +65,14 @@ def test_a_paid_later_entry_without_stay_gets_a_notice():
     assert "Notice" in type(notice).__name__
 
 
+def test_a_count_beyond_all_limits_gets_a_notice():
+    two = '[{ name = "process", parallel = 4 }, { name = "desk", parallel = 3 }]'
+
+    [notice] = loading(two, more=DESK).cautions
+
+    assert "allow only 7 of 8 nodes" in str(notice)
+
+
 REFUSED = {
     "never leaves its machine": (5, {"keys": "reuse = true"}),
     "per_hour = 6": (9, {"top": ""}),
