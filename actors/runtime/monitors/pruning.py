@@ -146,13 +146,13 @@ class _Sweep:
         # Until a takeover has reached the machine, the trial may be far beyond its known numbers.
         return node is not None and node.record.ready and may_be_pruned(node, self._view.desired)
 
-    def warning(self, group: str, lack: Lack) -> str | None:
+    def warning(self, lack: Lack) -> str | None:
         """Return the warning about the trials that have succeeded with this lack, if any have."""
         nodes = self._lacking.get(lack)
         if not nodes:
             return None
         cause, remedy = _words_for(lack, self.source.prune, is_printed=bool(self.source.patterns))
-        return f"prune cannot judge trials of {group}: {nodes[0]} has ended {cause}; {remedy}"
+        return f"prune cannot judge {nodes[0]}, which has ended {cause}; {remedy}"
 
 
 def _words_for(lack: Lack, prune: Prune, *, is_printed: bool) -> tuple[str, str]:
@@ -234,7 +234,7 @@ class Pruning:
         for name in earlier | self._sweeps:
             sweep = self._sweeps.get(name)
             for lack in Lack:
-                self._warn(f"prune {name} {lack}", sweep.warning(name, lack) if sweep else None)
+                self._warn(f"prune {name} {lack}", sweep.warning(lack) if sweep else None)
 
     def _sweep_of(self, group: RunNodeGroupSpec, known: _Sweep | None) -> _Sweep | None:
         lifecycle = group.boot.lifecycle
@@ -246,6 +246,8 @@ class Pruning:
             self._tasks[name] = [task_key(name, node, row) for node, row in rows]
         in_workdir = any(alone.shape.options.get("workdir") for alone in group.on_each_provider())
         source = Source(lifecycle.prune, lifecycle, self._shape.run_id, in_workdir)
+        if source.patterns and self._recorder.run_folder is None:
+            return None  # The logs are opened after the cluster has started.
         if known is not None and known.source == source:
             return known
         return _Sweep(source, self._view, self._recorder)

@@ -39,8 +39,8 @@ class Sweep:
             self.begin(n)
         self.start_monitor()
 
-    def group(self, prune=PRUNE):
-        keys = {"outputs": ("m.csv",), "summary": "m.csv", "outputs_to": str(self.folder)}
+    def group(self, prune=PRUNE, **keys):
+        keys |= {"outputs": ("m.csv",), "summary": "m.csv", "outputs_to": str(self.folder)}
         return grid(*"012", name="t", prune=prune, **keys)
 
     def start_monitor(self):
@@ -183,6 +183,17 @@ def test_a_later_reconciler_compares_with_the_recorded_values(sweep):
     assert sweep.pruned() == ["t-2"]
 
 
+def test_printed_numbers_are_not_read_before_the_logs_are_open(tmp_path):
+    sweep = Sweep(tmp_path)
+    sweep.world.change(sweep.group(scalars={"step": "step {}", "loss": "loss {}"}))
+    sweep.edit(0, outcome="succeeded")
+
+    sweep.pruned()
+
+    assert sweep.records[0].rungs is None
+    assert not any(sweep.warnings.values())
+
+
 def test_values_that_were_recorded_for_another_number_do_not_count(sweep):
     sweep.edit(0, outcome="succeeded", rungs=Rungs("other", {10: 1}, is_final=True))
 
@@ -205,7 +216,7 @@ def test_a_warning_names_a_trial_that_ends_without_the_number_until_prune_is_rem
     sweep.pruned()
 
     [warning] = filter(None, sweep.warnings.values())
-    assert "t-2 has ended without reporting loss" in warning
+    assert "t-2, which has ended without reporting loss" in warning
     sweep.world.change(sweep.group(prune=None))
     sweep.pruned()
     assert not any(sweep.warnings.values())
