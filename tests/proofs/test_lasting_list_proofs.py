@@ -101,6 +101,7 @@ def blame_the_entry_for_a_crash(put):
         return folded
 
     put(services.Pauses, "fold", wrong)
+    put(services, "_with_tie", lambda _old, new: new)  # A tied node would ignore the pause.
 
 
 def pause_for_a_minute(put):
