@@ -61,6 +61,7 @@ from cluster_reconciler.messages.verdicts import (
     SettingChanged,
     Stale,
     Verdict,
+    is_stale,
 )
 
 
@@ -333,7 +334,7 @@ def _in_order(wanted: Mapping[str, Wanted]) -> dict[str, Wanted]:
 
 def is_due(verdict: Verdict, mode: Mode, groups: Mapping[str, Wanted]) -> bool:
     """Return whether a start in this mode runs a task for its own sake."""
-    if isinstance(verdict, Cancelled) and verdict.is_pruned and verdict.reasons:
+    if isinstance(verdict, Cancelled) and is_stale(verdict):
         verdict = Stale(verdict.reasons)
     if not isinstance(verdict, Stale):
         return isinstance(verdict, NotDone)
@@ -611,8 +612,8 @@ class _RecordedJobs(NamedTuple):
             table = table_digest(group.tasks, last | reproducible, group.lifecycle)
             gives = replace(gives, table=table)
         others = verdicts.keys() - reproducible.keys()
-        is_stale = any(type(verdicts[task]) is Stale for task in others)
-        return _Step(gives, is_stale, lacks_tasks=bool(group.new_files))
+        has_stale = any(is_stale(verdicts[task]) for task in others)
+        return _Step(gives, has_stale, lacks_tasks=bool(group.new_files))
 
     def _successes_if_due(self, task: TaskKey, verdict: Verdict) -> Sequence[JobRecord]:
         if isinstance(verdict, Stale):

@@ -206,3 +206,10 @@ class Along(Struct, frozen=True, gc=False, tag=True):
 
     group: str
     why: Literal["after", "gang", "needed", "chosen"]
+
+
+def is_stale(verdict: Verdict | None) -> bool:
+    """Return whether the verdict is on an outdated result: a success, or a pruned trial."""
+    if isinstance(verdict, Cancelled):
+        return verdict.is_pruned and bool(verdict.reasons)
+    return isinstance(verdict, Stale)

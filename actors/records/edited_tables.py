@@ -9,7 +9,7 @@ from cluster_reconciler.executors.text import printable, shortened, some
 from cluster_reconciler.messages import RunNodeGroupSpec
 from cluster_reconciler.messages.matrix import Rows, row_text
 from cluster_reconciler.messages.records import TaskKey, task_key
-from cluster_reconciler.messages.verdicts import Done, RowRemoved, Stale, Verdict
+from cluster_reconciler.messages.verdicts import Cancelled, Done, RowRemoved, Stale, Verdict
 
 
 class TableEdit(Struct, frozen=True):
@@ -21,7 +21,7 @@ class TableEdit(Struct, frozen=True):
     added: tuple[Mapping[str, str], ...]
 
     def outdated(self, verdicts: Mapping[TaskKey, Verdict]) -> dict[TaskKey, Verdict]:
-        """Return a new verdict for each success whose row was removed."""
+        """Return a new verdict for each success or pruned trial whose row was removed."""
         stale: dict[TaskKey, Verdict] = {}
         for task in self.removed:
             match verdicts.get(task):
@@ -29,6 +29,8 @@ class TableEdit(Struct, frozen=True):
                     stale[task] = Stale((RowRemoved(self.table),))
                 case Stale(reasons):
                     stale[task] = Stale((RowRemoved(self.table), *reasons))
+                case Cancelled(reasons, is_pruned=True):
+                    stale[task] = Cancelled((RowRemoved(self.table), *reasons), is_pruned=True)
         return stale
 
     def notice(self) -> str:

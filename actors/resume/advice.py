@@ -24,7 +24,7 @@ from cluster_reconciler.messages.freshness import Running, wanted_in
 from cluster_reconciler.messages.lifecycle import folder_name
 from cluster_reconciler.messages.records import JobRecord, TaskKey
 from cluster_reconciler.messages.start_mode import Mode
-from cluster_reconciler.messages.verdicts import Cancelled, Done, NotDone, Stale
+from cluster_reconciler.messages.verdicts import Cancelled, Done, NotDone, Stale, is_stale
 
 NAMED_MAX = 3
 
@@ -89,8 +89,7 @@ def repeat_lines(progress: Progress, mode: Mode, wording: Wording) -> Iterator[s
         why = reasons_text(reason for task in tasks for reason in progress.reasons(task, running))
         return f"{counted(len(tasks), noun)} ({why}): {_names(progress, tasks)}"
 
-    stale = _tasks_that_are(Stale, progress)
-    if repeated := [task for task in stale if task in running]:
+    if repeated := [task for task in _tasks_that_are(Stale, progress) if task in running]:
         yield f"it repeats {described(repeated, 'stale job')}"
     if repeated := [task for task in _tasks_that_are(Done, progress) if task in running]:
         yield f"it repeats {described(repeated, 'done job')}"
@@ -99,6 +98,7 @@ def repeat_lines(progress: Progress, mode: Mode, wording: Wording) -> Iterator[s
     if later := progress.in_doubt(mode):
         jobs = counted(len(later), "later job")
         yield f"if that gives other files than before, it repeats {jobs}: {_names(progress, later)}"
+    stale = (task for task, verdict in progress.assessment.verdicts.items() if is_stale(verdict))
     if kept := [task for task in stale if task not in running]:
         yield f"it keeps {described(kept, 'stale job')}; {wording[Mode.STALE]} repeats such jobs"
     yield from _cancelled_lines(progress, running)

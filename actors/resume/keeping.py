@@ -21,6 +21,7 @@ from cluster_reconciler.decider import (
     expand_shape,
 )
 from cluster_reconciler.decider.life import Version
+from cluster_reconciler.decider.lives.overtaken import without_pruning
 from cluster_reconciler.messages import (
     ClusterShape,
     EndCause,
@@ -114,20 +115,6 @@ def with_cancelled(stored: Stored, jobs: Collection[JobRecord]) -> Stored:
     pruned = {LogicalNodeId(job.node): job.pruned for job in jobs if job.pruned}
     shape = replace(stored.shape, cancelled=cancelled, pruned=stored.shape.pruned | pruned)
     return replace(stored, shape=shape.canonical()) if jobs else stored
-
-
-def without_pruning(shape: ClusterShape, afresh: frozenset[str]) -> ClusterShape:
-    """Return the shape in which the trials that run from scratch were never pruned."""
-    pruned = afresh.intersection(shape.pruned)
-    if not pruned and afresh.isdisjoint(shape.exempt):
-        return shape
-    return replace(
-        shape,
-        stopped=tuple(node for node in shape.stopped if node not in pruned),
-        cancelled=tuple(node for node in shape.cancelled if node not in pruned),
-        pruned={node: cause for node, cause in shape.pruned.items() if node not in pruned},
-        exempt=tuple(node for node in shape.exempt if node not in afresh),
-    )
 
 
 def _counts(offer: OfferedJob, entry: StoredAttempt | None, facts: EarlierWork) -> bool:

@@ -54,6 +54,7 @@ from cluster_reconciler.messages.verdicts import (
     NotDone,
     Reason,
     Stale,
+    is_stale,
 )
 
 if TYPE_CHECKING:
@@ -120,7 +121,7 @@ class Progress(Struct, frozen=True):
     def reasons(self, task: TaskKey, running: Running) -> tuple[Reason | Along, ...]:
         """Return why the task's result is out of date, and which group, if any, forces a rerun."""
         verdict, cause = self.assessment.verdicts[task], running.get(task)
-        is_left_out = isinstance(verdict, Cancelled) and task not in running
+        is_left_out = isinstance(verdict, Cancelled) and not (task in running or is_stale(verdict))
         own = () if isinstance(verdict, Done) or is_left_out else verdict.reasons
         return (*own, cause) if cause else own
 

@@ -16,7 +16,7 @@ from cluster_reconciler.actors.records.format import StartRecord
 from cluster_reconciler.actors.records.homes import homes_of
 from cluster_reconciler.actors.records.writer import RecordFile, noted_start
 from cluster_reconciler.actors.resume import advice, gathering
-from cluster_reconciler.actors.resume.keeping import EarlierWork, StoreTrust, keep, without_pruning
+from cluster_reconciler.actors.resume.keeping import EarlierWork, StoreTrust, keep
 from cluster_reconciler.actors.resume.kept_files import KeptFiles
 from cluster_reconciler.actors.resume.progress import Inform, Progress, project_folder
 from cluster_reconciler.actors.resume.refusals import refuse_without_inputs
@@ -25,11 +25,12 @@ from cluster_reconciler.actors.resume.state_file import stored_in, write_store
 from cluster_reconciler.actors.runtime.monitors.images import GroupAt, move_pin
 from cluster_reconciler.actors.shapes.former_settings import continuing
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.decider.lives.overtaken import without_pruning
 from cluster_reconciler.executors.images import ImageId
 from cluster_reconciler.messages import ClusterShape
 from cluster_reconciler.messages.records import JobRecord
 from cluster_reconciler.messages.start_mode import Mode
-from cluster_reconciler.messages.verdicts import Stale
+from cluster_reconciler.messages.verdicts import is_stale
 
 
 def with_earlier_work(
@@ -131,7 +132,7 @@ def _take_over(
 def _renew_images(folder: RunFolder, progress: Progress) -> None:
     """Let stale jobs run on their tag's present image, and not on that of the run's start."""
     assessment = progress.assessment
-    stale = {task[0] for task, verdict in assessment.verdicts.items() if type(verdict) is Stale}
+    stale = {task[0] for task, verdict in assessment.verdicts.items() if is_stale(verdict)}
     for group in progress.shape.on_each_provider():
         if group.group_id in stale:
             tag = assessment.groups[group.group_id].tags.get(group.provider)

@@ -7,6 +7,8 @@ shape marks nothing.
 
 Jobs without a `matrix` do not have this effect, because released versions promise that restarting
 them leaves dependent jobs alone.
+
+A pruned trial runs again whenever a success would, because its numbers no longer count either.
 """
 
 from collections.abc import Mapping
@@ -16,10 +18,12 @@ from msgspec.structs import replace
 
 from cluster_reconciler.decider.life import JobResult, Life
 from cluster_reconciler.decider.lives.groups import is_outdated
-from cluster_reconciler.decider.plan import ExpandedShape
+from cluster_reconciler.decider.plan import ExpandedShape, expand_shape
 from cluster_reconciler.decider.state import ManagedNode, lifecycle_of
-from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
+from cluster_reconciler.messages import ClusterShape, LogicalNodeId, LogicalNodeSpec, NodeGroupId
 from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.shape import first_node
+from cluster_reconciler.messages.spec_changes import SpecChange, change_between
 
 _Nodes = Mapping[LogicalNodeId, ManagedNode]
 
@@ -58,6 +62,56 @@ def marked(life: Life | None) -> Life | None:
     That flag makes the job run again, because a job that it depends on has changed.
     """
     return life and replace(life, is_overtaken=True)
+
+
+def unpruned(
+    nodes: _Nodes, old: ExpandedShape, new: ExpandedShape, *, pins_begun: bool = False
+) -> ExpandedShape:
+    """Return `new`, in which the pruned trials run again if a success in their place would.
+
+    `pins_begun` is set for `apply --no-restart`, which repeats only the steps after changed rows.
+    """
+    trials = old.shape.pruned.keys() & new.shape.pruned.keys() & new.stopped.keys()
+    if not trials:
+        return new
+    steps = set(map(group_of, overtaken(nodes, old, new)))
+    again = {name for name in trials if group_of(name) in steps}
+    if not pins_begun and old.shape.groups != new.shape.groups:
+        again |= {name for name in trials if _is_edited(name, nodes.get(name), old, new)}
+    return expand_shape(without_pruning(new.shape, frozenset(again)), new) if again else new
+
+
+def _is_edited(
+    name: LogicalNodeId, node: ManagedNode | None, old: ExpandedShape, new: ExpandedShape
+) -> bool:
+    """Return whether the change from `old` to `new` gives a pruned trial other work."""
+
+    def differs(was: LogicalNodeSpec, spec: LogicalNodeSpec) -> bool:
+        restarts = change_between(was, spec) in {SpecChange.NEW_LIFE, SpecChange.NEW_MACHINE}
+        return restarts and not new.is_same_work(was, spec)
+
+    spec = new.stopped[name]
+    ran = node.record.desired if node else spec
+    if node and not differs(ran, new.on(spec, ran.provider)):
+        return False  # This may undo an edit that the trial never got.
+    if name not in old.stopped:
+        return node is not None  # Its row returns, and has missed the edits meanwhile.
+    was, now = (each.shape.group_on(each.lives[spec.group_id], ran.provider) for each in (old, new))
+    return differs(first_node(was), first_node(now))
+
+
+def without_pruning(shape: ClusterShape, afresh: frozenset[str]) -> ClusterShape:
+    """Return the shape in which the trials that run from scratch were never pruned."""
+    pruned = afresh.intersection(shape.pruned)
+    if not pruned and afresh.isdisjoint(shape.exempt):
+        return shape
+    return replace(
+        shape,
+        stopped=tuple(node for node in shape.stopped if node not in pruned),
+        cancelled=tuple(node for node in shape.cancelled if node not in pruned),
+        pruned={node: cause for node, cause in shape.pruned.items() if node not in pruned},
+        exempt=tuple(node for node in shape.exempt if node not in afresh),
+    )
 
 
 def _is_open(node: ManagedNode | None) -> bool:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from cluster_reconciler.decider import transitions
 from cluster_reconciler.decider.life import Life
 from cluster_reconciler.decider.lives.gathering import after_change
-from cluster_reconciler.decider.lives.overtaken import marked, overtaken
+from cluster_reconciler.decider.lives.overtaken import marked, overtaken, unpruned
 from cluster_reconciler.decider.lives.pins import due_latest_code, repinned
 from cluster_reconciler.decider.notices import JobOvertaken, ShapeNotice, ShapeWanted
 from cluster_reconciler.decider.plan import ExpandedShape, expand_shape
@@ -135,10 +135,13 @@ def _counted_up(shape: ClusterShape, accepted: ClusterShape) -> ClusterShape:
 
 
 def with_pins(situation: Situation, offer: ShapeOffer) -> ExpandedShape:
-    """Return the offered shape with the jobs that keep their settings.  Raises ShapeError."""
+    """Return the offered shape with the jobs that keep their settings, and with the pruned trials
+    that run again.  Raises ShapeError.
+    """
     state = situation.state
     old = situation.desired
-    return repinned(state.nodes, old, offer.desired, pins_begun=offer.pins_begun, rules=state.rules)
+    new = repinned(state.nodes, old, offer.desired, pins_begun=offer.pins_begun, rules=state.rules)
+    return unpruned(state.nodes, old, new, pins_begun=offer.pins_begun)
 
 
 def sparing_pins(forgetting: Revision, desired: ExpandedShape) -> Revision:
@@ -175,7 +178,14 @@ def switch(situation: Situation, desired: ExpandedShape, causes: Sequence[ShapeN
     repeated = []
     for name in overtaken(nodes, situation.desired, desired):
         node = renewed.get(name, nodes[name])
-        repeated.append(NodeRevision(replace(node, life=marked(node.life)), JobOvertaken()))
+        renewed[name] = replace(node, life=marked(node.life))
+        repeated.append(NodeRevision(renewed[name], JobOvertaken()))
+    # A trial that the user starts again is exempt, and continues.
+    trials = situation.desired.shape.pruned.keys() - {*desired.shape.pruned, *desired.shape.exempt}
+    for name in sorted(trials & desired.nodes.keys()):
+        if (trial := renewed.get(name) or nodes.get(name)) and trial.life:
+            life = replace(trial.life, is_overtaken=True, is_discarded=True)
+            repeated.append(NodeRevision(replace(trial, life=life)))
     return revision._replace(notices=causes, nodes=[*revision.nodes, *repeated])
 
 

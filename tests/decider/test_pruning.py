@@ -1,17 +1,29 @@
 """The rule of `prune`, and what its order does to a run."""
 
+from datetime import timedelta
 from math import inf, nan
 
 import pytest
+from msgspec.structs import replace
 
 from cluster_reconciler.actors.store.file import version_of
+from cluster_reconciler.decider.lives.overtaken import without_pruning
+from cluster_reconciler.decider.orders import shapes
+from cluster_reconciler.decider.plan import expand_shape
 from cluster_reconciler.decider.pruning import rung_values, to_prune
-from cluster_reconciler.messages import OrderNodes
-from cluster_reconciler.messages.freshness import Assessment, Wanted, to_rerun, to_run
+from cluster_reconciler.messages import NEXT_GENERATION, OrderNodes
+from cluster_reconciler.messages.freshness import Assessment, Wanted, assess, to_rerun, to_run
 from cluster_reconciler.messages.lifecycle import Prune, Pruned
+from cluster_reconciler.messages.records import JobRecord, MadeFrom, earlier_step
 from cluster_reconciler.messages.start_mode import Mode
-from cluster_reconciler.messages.verdicts import Cancelled, CommandChanged
-from tests.kits.decider.lives_kit import World, grid, job
+from cluster_reconciler.messages.verdicts import (
+    AfterStep,
+    Cancelled,
+    CommandChanged,
+    Stale,
+    is_stale,
+)
+from tests.kits.decider.lives_kit import World, grid, job, shape
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -161,3 +173,118 @@ def test_a_pruned_trial_is_repeated_like_a_success_and_a_cancelled_one_never():
     assert [*to_run(assessment, Mode.RESUME)] == []
     assert [*to_run(assessment, Mode.STALE)] == [stale]
     assert [*to_rerun(assessment, verdicts)] == [current, stale]
+
+
+def pruned_sweep(*groups):
+    """A run whose trials t-0 and t-1 have succeeded, and whose t-2 is pruned."""
+    world = World(*(groups or [trials()]))
+    if groups:
+        world.exit(*world.running)
+    send(world, order_for(world))
+    world.run(60)
+    world.exit("t-0", "t-1")
+    return world
+
+
+def spare(world, *groups):
+    send(world, OrderNodes("spare", (), shape=shape(*groups, generation=NEXT_GENERATION)))
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_an_edit_that_repeats_the_successes_repeats_a_pruned_trial_from_scratch(is_killed):
+    world = pruned_sweep()
+    if is_killed:
+        world.take_over()
+
+    world.change(trials(command="other"))
+    world.run(60)
+
+    assert sorted(world.running) == ["t-0", "t-1", "t-2"]
+    assert world.commands("t-2")[-1][1] == "other"
+    assert world.node("t-2").life.resumes == ""
+    send(world, order_for(world))
+    assert world.status("t-2").pruned == CAUSE
+
+
+def test_a_pruned_trial_that_is_still_stopping_runs_again_after_an_edit():
+    world = World(trials())
+    world.cluster.tell(order_for(world))
+
+    world.change(trials(command="other"))
+    world.run(60)
+
+    assert world.states["t-2"] == "running" and world.commands("t-2")[-1][1] == "other"
+    assert world.node("t-2").life.resumes == ""
+
+
+def test_edits_that_keep_the_successes_keep_a_trial_pruned():
+    world = pruned_sweep()
+
+    world.change(trials(time_limit=timedelta(hours=1)))
+    spare(world, trials(command="other"))
+    world.change(trials(HIGHEST, command="other"))
+    world.change(trials())
+    world.run(60)
+
+    assert [len(world.commands(f"t-{n}")) for n in range(3)] == [1, 1, 1]
+    assert world.status("t-2").pruned == CAUSE
+
+
+@pytest.mark.parametrize(("command", "starts"), [({}, 1), ({"command": "other"}, 2)])
+def test_a_pruned_row_that_returns_runs_again_if_it_has_missed_an_edit(command, starts):
+    world = pruned_sweep()
+    whole = trials(**command)
+
+    world.change(replace(whole, count=2, matrix=whole.matrix[:2]))
+    world.change(whole)
+    world.run(60)
+
+    assert len(world.commands("t-2")) == starts
+
+
+def test_a_pruned_trial_runs_again_with_its_sweep_after_a_changed_matrix():
+    world = pruned_sweep(grid("a", name="data"), trials(after=("data",)))
+
+    world.change(grid("a", "b", name="data"), trials(after=("data",)))
+    world.exit("data-1")
+    world.run(60)
+
+    assert sorted(world.running) == ["t-0", "t-1", "t-2"]
+
+
+def test_a_step_is_stale_after_a_stale_pruned_trial():
+    old, new = MadeFrom(command="old"), MadeFrom(command="new")
+    good, poor, step = ("t", (("x", "1"),)), ("t", (("x", "2"),)), ("best", "best-0")
+    done = JobRecord(id="1", start="s", run="r", group="t", node="t-0", outcome="succeeded")
+    records = {
+        good: replace(done, made_from=new),
+        poor: replace(done, outcome="cancelled", pruned=CAUSE, made_from=old),
+    }
+    got = {"t": earlier_step((good, poor), records)}
+    records[step] = replace(done, made_from=MadeFrom(after=got))
+    wanted = {"t": Wanted((good, poor)), "best": Wanted((step,), ("t",))}
+
+    verdicts = assess(wanted, {"t": new}, records).verdicts
+
+    assert [is_stale(verdicts[task]) for task in (good, poor)] == [False, True]
+    assert verdicts[step] == Stale((AfterStep("t", "stale"),))
+
+
+def test_a_pruned_trial_known_only_from_the_records_runs_again_after_an_edit():
+    world = World(trials())
+    old = expand_shape(replace(world.cluster.desired, cancelled=("t-2",), pruned={"t-2": CAUSE}))
+    situation = world.cluster._driver._situation()
+    situation = situation._replace(desired=old, state=replace(situation.state, nodes={}))
+    edited = shape(trials(command="other"), generation=NEXT_GENERATION)
+
+    new = shapes.with_pins(situation, shapes.offer(situation, edited, None, {}).offer)
+
+    assert "t-2" in new.nodes and (new.shape.pruned, new.shape.exempt) == ({}, ())
+    assert shapes.switch(situation, new, ()).nodes == []
+
+
+def test_a_trial_that_runs_from_scratch_loses_its_exemption():
+    exempt = replace(shape(trials()), exempt=("t-1", "t-2"))
+
+    assert without_pruning(exempt, frozenset({"t-0"})) is exempt
+    assert without_pruning(exempt, frozenset({"t-2"})).exempt == ("t-1",)

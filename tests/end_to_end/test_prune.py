@@ -64,6 +64,11 @@ def test_a_poor_trial_is_pruned_after_a_kill_and_a_new_row_is_compared_with_all(
     assert "pruned at step 10: loss 4, rank 4 of 4" in user("up --resume")
     assert sorted(starts()) == ["1", "2", "3", "4"]
 
+    # and after an edit, it says that the pruned trials which it keeps are stale
+    edit("echo $x > saved", "echo new > saved")
+    output = " ".join(user("up --rerun trial-0").split())
+    assert "it keeps 3 stale jobs (the command or env has changed)" in output
+
 
 def test_a_takeover_with_stale_repeats_a_stale_pruned_trial(user):
     Path("report").touch()
@@ -86,3 +91,26 @@ def test_a_warning_says_that_the_trials_end_before_the_first_rung(user):
     Path("end").touch()
 
     assert "has ended without loss at the first rung, step 11" in " ".join(user("up").split())
+
+
+def test_apply_repeats_a_pruned_trial_with_the_successes_or_leaves_it_stale(user):
+    # given a pruned trial, in a run that stays up
+    Path("report").touch()
+    edit("[groups.trial]", WAITING + "[groups.trial]")
+    user("up -d")
+    until(lambda: (run := connect().status().run).pruned == 1 and run.succeeded == 2)
+
+    # when an edit spares the successes, then the trial is stale like them
+    edit("echo $x > saved", "echo spared > saved")
+    assert "still pruned: trial-2" in user("apply --yes --no-restart")
+    assert "3 stale (the command or env has changed)" in user("status")
+    assert connect().results().stale == ("trial-0", "trial-1", "trial-2")
+
+    # and when an edit repeats them, it gets judged by its new number
+    edit("loss $x", "loss $((9 - x))")
+    assert "1 pruned job would run again from scratch: trial-2" in user("apply --yes")
+    until(lambda: starts().count("3") == 2)
+    Path("end").touch()
+    user("wait")
+    table = connect().results()
+    assert (table.rows[2]["state"], table.rows[2]["loss"], table.stale) == ("succeeded", 6, ())

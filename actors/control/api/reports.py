@@ -308,8 +308,8 @@ class NodeView(Struct, frozen=True, gc=False):
     starts_alone: bool = False
     """Whether the node is queued or in its setup, and will start even without a reconciler."""
     stale: tuple[str, ...] | None = None
-    """The reasons why a successful job's result is out of date.  It is empty if none is known, and
-    None if the job has not succeeded or was not judged.
+    """The reasons why a success or a pruned trial is out of date.  It is empty for a success if
+    none is known, and None for any other job, or one that was not judged.
     """
     remarks: tuple[str, ...] = ()
     """These notes say what could not be checked for a current result, and which files are new."""

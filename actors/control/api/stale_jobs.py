@@ -25,6 +25,7 @@ from cluster_reconciler.messages.verdicts import (
     NotDone,
     Stale,
     Verdict,
+    is_stale,
 )
 
 NAMED_MAX = 10
@@ -34,9 +35,12 @@ def with_verdict(job: NodeView, verdict: Verdict | None) -> NodeView:
     """Return a successful job's status, updated to say whether its result is out of date.
 
     `verdict` is the outcome of that check.  If it is None, the job is marked as not checked, unless
-    it is known to be out of date.  Other jobs are only marked if their code or command is older.
+    it is known to be out of date.  A pruned trial can be stale too.  Other jobs are only marked if
+    their code or command is older.
     """
     if job.result != "succeeded":
+        if isinstance(verdict, Cancelled) and is_stale(verdict):
+            job = replace(job, stale=tuple(map(reason_text, verdict.reasons)))
         kinds = {*map(type, verdict.reasons if isinstance(verdict, Cancelled | NotDone) else ())}
         return _with_older(job, code=CodeChanged in kinds, command=CommandChanged in kinds)
     if not isinstance(verdict, Done | Stale):
@@ -74,6 +78,7 @@ def with_verdicts_of(judged: RunStatus, status: RunStatus) -> RunStatus:
         if other is None or _execution(other) != _execution(job):
             return job
         if job.result == "cancelled":
+            job = replace(job, stale=other.stale)
             return _with_older(job, code=other.has_old_code, command=other.has_old_command)
         return replace(job, stale=other.stale, remarks=other.remarks)
 
@@ -103,11 +108,13 @@ def notes_of(job: NodeView) -> list[str]:
 def stale_lines(
     jobs: Iterable[NodeView], unlisted: Iterable[AlikeTasks] = (), *, with_remarks: bool = False
 ) -> Iterator[str]:
-    """Yield a line for each reason why successful jobs are stale, with the names of those jobs."""
+    """Yield a line for each reason why results are stale, with the names of those jobs."""
     names: dict[str, list[str]] = {}
     listed = (AlikeTasks(job, (job.node,)) for job in jobs)
-    for tasks in (tasks for tasks in (*listed, *unlisted) if tasks.like.result == "succeeded"):
+    for tasks in (*listed, *unlisted):
         job = tasks.like
+        if job.result != "succeeded" and not job.stale:
+            continue
         if job.stale is None:  # A reconciler of an older release gives no verdicts.
             texts = [f"succeeded with {part}" for part in _older_parts(job)]
         else:

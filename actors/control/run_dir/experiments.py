@@ -36,7 +36,7 @@ from cluster_reconciler.actors.records.reader import RecordedStart, Records
 from cluster_reconciler.actors.records.summary import Summary, series_of
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.records import JobRecord
-from cluster_reconciler.messages.verdicts import Stale, Verdict
+from cluster_reconciler.messages.verdicts import Verdict, is_stale
 
 _ARGUMENT = re.compile(r"-[^\s=]+ +(?!-\D)\S+|\S+")
 """Matches a word of a command, or a flag together with its value."""
@@ -141,7 +141,7 @@ def _rows(
                 unwritten_note(job.unwritten_outputs),
                 job.pruned.text if job.pruned else "",
             ),
-            is_stale=isinstance(verdict, Stale),
+            is_stale=is_stale(verdict),
             leading=(start.label, date, commit or None),
             series=series_of(job.extremes) if with_series else {},
             provider=job.ran_on,

@@ -102,6 +102,8 @@ def run_again(desired: DesiredShape, new: LoadedShape, request: Again) -> tuple[
         raise RequestRefused(f"it has stopped nodes: {listed(paused)}")
     if cluster.shape.cancelled and not request.only_failed:
         raise RequestRefused(f"it has cancelled jobs: {listed(cluster.shape.cancelled)}")
+    if pruned := [name for name in request.afresh if name in cluster.shape.pruned]:
+        raise RequestRefused(f"pruned jobs have to run again: {listed(pruned)}")
     if request.variables != variables_of(new):
         raise RequestRefused("a variable that the nodes get has another value now")
     for node in filter(is_live, pools.values()):

@@ -184,3 +184,20 @@ def test_an_interrupted_rerun_of_all_jobs_on_reused_machines_can_be_resumed(user
     user("up --yes --failed")
 
     assert sorted(ran.read_text().split()) == ["0", "1", "2"]
+
+
+@pytest.mark.process
+def test_an_up_that_repeats_a_pruned_trial_starts_a_new_run(user, shop):
+    command = "echo step 10: loss $x; until [ $x -lt 3 -o -e FOLDER/end ]; do sleep 0.1; done"
+    keys = 'scalars = { step = "step {}:", loss = "loss {}" }\nmatrix.x = [1, 2, 3]\nparallel = 1\n'
+    keys += 'prune = { minimize = "loss", after = 10 }\n'
+    shop.write(f'{KEPT}{keys}command = "{command}"', count=1)
+    file = user.folder / "cluster.toml"
+    file.write_text(file.read_text().replace("count = 1\n", ""))
+    assert "2 of 3 jobs succeeded, 1 pruned" in user("up --yes")
+
+    (shop.folder / "end").touch()
+    file.write_text(file.read_text().replace("after = 10", "after = 20"))
+    output = " ".join(user("up --yes --rerun x=3").split())
+
+    assert "pruned jobs have to run again" in output and "3 of 3 jobs succeeded" in output
