@@ -42,6 +42,10 @@ class ServiceLaws(Laws):
         self._strikes = Counter()
         """By node and provider, the unusable rentals in a row."""
         self._paused_until = {}
+        self._crashed = {}
+        """The request on which each node has crashed, until its command begins again."""
+        self._arrivals = {}
+        """When each request's `stay` began.  It goes on if a crashed node returns to its entry."""
 
     @property
     def is_whole(self):
@@ -141,6 +145,9 @@ class ServiceLaws(Laws):
         request = self.requests[identity]
         own = [one for one in self.holding() if one.identity.node == identity.node]
         self.require(len(own) == 1, f"{request} has two machines")
+        crashed = self._crashed.pop(identity.node, None)
+        has_returned = crashed is not None and crashed.row.kind == kind
+        self._arrivals[identity] = self._arrivals[crashed.identity] if has_returned else self.now
         if self._before_crashes is not None:
             kinds = [row.kind for row in self.world.rows]
             later = kinds[kinds.index(kind) :]
@@ -151,6 +158,7 @@ class ServiceLaws(Laws):
 
     def began(self, life):
         request = self.requests[life.identity]
+        self._crashed.pop(life.identity.node, None)
         request.began_at = self.now
         request.command = life.session.boot.start_swactor_command
         self._paused_until.pop(request.row.kind, None)
@@ -173,6 +181,7 @@ class ServiceLaws(Laws):
         if self._before_crashes is None and is_calm and keeps_places and is_sound:
             self._before_crashes = Counter(one.row.kind for one in self.working())
         self._repairs.pop(identity.node, None)
+        self._crashed[identity.node] = self.requests[identity]
         self._goes_down(self.requests[identity])
 
     # -- why nodes leave --------------------------------------------------------------------------
@@ -217,7 +226,8 @@ class ServiceLaws(Laws):
         self.require(row.stay, f"{request} is stopped without a reason")
         self.require(self.is_whole, f"{request} leaves while another node is down")
         later = [one.kind for one in rows[rows.index(row) :]]
-        arrival = max(one.made_at for one in self.working() if one.row.kind in later)
+        held = (one for one in self.working() if one.row.kind in later)
+        arrival = max(self._arrivals[one.identity] for one in held)
         has_stayed = self.now - arrival + INSTANT >= (row.stay or 0)
         self.require(has_stayed, f"{request} leaves before its stay")
         earlier = [self.world.at[one.kind] for one in rows[: rows.index(row)]]
