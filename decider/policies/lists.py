@@ -146,7 +146,8 @@ class ListPolicy:
         group = task.record.group_id
         name = situation.desired.listed_pools.get(group, group)
         if not situation.desired.lives[name].boot.is_job:
-            return self._index_of(task).pauses.fold(situation, task, news)
+            index = self._jobs.setdefault(name, _JobIndex())  # A report may precede every cycle.
+            return index.pauses.fold(situation, task, news)
         if task.failed_rentals >= RENTALS_MAX - 1 and _has_alternative(name, task, situation.state):
             # One more unusable machine would fail the task, so its provider takes the blame.
             excused = fold_fairly(situation, replace(task, failed_rentals=0), news)
@@ -157,13 +158,6 @@ class ListPolicy:
                 return replace(excused, failed_rentals=0)
         folded = with_answer(fold_fairly(situation, task, news), news)
         return with_provider_setback(task, folded) if name == group else folded
-
-    def _index_of(self, node: ManagedNode) -> _JobIndex:
-        """Return the index of the node's group.  A report may come before its first cycle."""
-        name = node.record.group_id
-        if name not in self._jobs:
-            self._jobs[name] = _JobIndex()
-        return self._jobs[name]
 
     def note(self, old: ManagedNode, new: ManagedNode, desired: ExpandedShape) -> None:
         """Update the indexes after a node has changed."""

@@ -15,15 +15,15 @@ from cluster_reconciler.decider.lives.pins import repinned
 from cluster_reconciler.messages import Room, ShapeError
 from cluster_reconciler.messages.money import Budget
 from tests.kits.decider.listed_services import HOUR, MINUTE, RETRY, Workers, entry, workers
-from tests.kits.decider.lives_kit import job, refuses
+from tests.kits.decider.lives_kit import job, refuses, service
 
 SPOT = entry("spot", 4, wait=5 * MINUTE)
 DEMAND = entry("demand", 4, wait=10 * MINUTE)
 SPOT_FOR_AN_HOUR = entry("spot", 4, wait=5 * MINUTE, stay=HOUR)
 
 
-def running(service, **keys):
-    world = Workers(service, **keys)
+def running(spec, **keys):
+    world = Workers(spec, **keys)
     world.run_until(lambda: world.cluster.converged, HOUR)
     return world
 
@@ -827,6 +827,16 @@ def test_no_restart_refuses_an_edit_of_the_list_that_displaces_a_node(entries, i
             repinned(*edit, pins_begun=True)
     else:
         assert not repinned(*edit, pins_begun=True).shape.pinned
+
+
+def test_no_restart_lets_a_service_without_a_list_grow():
+    plain = replace(service(), provider="lab")
+    world = running(plain)
+    new = expand_shape(shape(replace(plain, count=2)))
+
+    edited = repinned(world.cluster.state.nodes, world.wanted, new, pins_begun=True)
+
+    assert edited.shape == new.shape
 
 
 @pytest.mark.parametrize(
