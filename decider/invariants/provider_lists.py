@@ -27,10 +27,10 @@ def check_placements(
 ) -> None:
     """Check that each new attempt of a job that lists providers goes to one that may get it."""
     starts = [action for action in plan.actions if isinstance(action, Insert | Restart)]
-    for pool, count in Counter(action.desired.group_id for action in starts).items():
-        if pool in desired.listed_pools:
-            _check_new_machines(pool, count, observed, desired)
-    for name in observed.backlogs.keys() & {action.desired.group_id for action in starts}:
+    counts = Counter(action.desired.group_id for action in starts)
+    for pool in desired.listed_pools.keys() & counts.keys():
+        _check_new_machines(pool, counts[pool], observed, desired)
+    for name in observed.backlogs.keys() & counts.keys():
         own = [action for action in starts if action.desired.group_id == name]
         for action in own:
             _check_start(action, observed, desired)

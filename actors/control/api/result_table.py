@@ -126,9 +126,6 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
             if 0 < (old := sum(job_name(row) in stale for row in done)) < len(done):
                 notes.insert(0, f"mixed mean of {old} stale and {len(done) - old} current")
             notes += _partial_means(done, self.numbers)
-            state = f"{len(done)} of {len(rows)} succeeded"
-            if pruned := sum(job_name(row) in self.pruned for row in rows):
-                state += f", {pruned} pruned"
             combined: dict[str, Cell] = {}
             for name, source in sources.items():
                 cells = [row[source] for row in done]
@@ -139,7 +136,7 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
                 **combined,
                 **dict(zip(("node", *apart), key, strict=True)),
                 **({"date": max(str(row["date"]) for row in rows)} if self._leading else {}),
-                "state": state,
+                "state": f"{len(done)} of {len(rows)} succeeded{self._pruned_among(rows)}",
                 "note": "; ".join(notes) or None,
                 **({self.folder: None} if self.folder in columns else {}),
             }
@@ -148,6 +145,10 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
         numbers = tuple(name for name in columns if name in metrics or name in spreads)
         table = replace(self, columns=columns, settings=others, numbers=numbers, rows=rows)
         return replace(table, moved={}, pruned={})
+
+    def _pruned_among(self, rows: Sequence[dict[str, Cell]]) -> str:
+        count = sum(job_name(row) in self.pruned for row in rows)
+        return f", {count} pruned" if count else ""
 
     def _deviation_columns(self, patterns: Sequence[str]) -> set[str]:
         names = {name for pattern in patterns for name in self.matching(pattern)}

@@ -98,12 +98,7 @@ def run_again(desired: DesiredShape, new: LoadedShape, request: Again) -> tuple[
         for n, node in cluster.internals.state().nodes.items()
         if is_pool(node.record.desired)
     }
-    if paused := cluster.shape.paused():
-        raise RequestRefused(f"it has stopped nodes: {listed(paused)}")
-    if cluster.shape.cancelled and not request.only_failed:
-        raise RequestRefused(f"it has cancelled jobs: {listed(cluster.shape.cancelled)}")
-    if pruned := [name for name in request.afresh if name in cluster.shape.pruned]:
-        raise RequestRefused(f"pruned jobs have to run again: {listed(pruned)}")
+    _refuse_orders(cluster.shape, request)
     if request.variables != variables_of(new):
         raise RequestRefused("a variable that the nodes get has another value now")
     for node in filter(is_live, pools.values()):
@@ -149,6 +144,16 @@ def run_again(desired: DesiredShape, new: LoadedShape, request: Again) -> tuple[
     if not all(group.boot.lifecycle for group in new.shape.groups):
         cluster.update_code()
     return (*lines,)
+
+
+def _refuse_orders(shape: ClusterShape, request: Again) -> None:
+    """Raise RequestRefused if a stop or a cancellation would outlast the rerun."""
+    if paused := shape.paused():
+        raise RequestRefused(f"it has stopped nodes: {listed(paused)}")
+    if shape.cancelled and not request.only_failed:
+        raise RequestRefused(f"it has cancelled jobs: {listed(shape.cancelled)}")
+    if pruned := [name for name in request.afresh if name in shape.pruned]:
+        raise RequestRefused(f"pruned jobs have to run again: {listed(pruned)}")
 
 
 def _job_of(pool: str) -> str:
