@@ -131,9 +131,9 @@ class PrintedReader:
         self._progress = _Progress(scanner)
 
     @property
-    def starts_over(self) -> bool:
-        """Return whether the step has fallen within a try, in the lines that were read."""
-        return self._progress.scanner.starts_over
+    def scanner(self) -> Scanner:
+        """Return the scanner, which has taken the lines that were read."""
+        return self._progress.scanner
 
     def read(self, attempt: int) -> Printed | None:
         """Return the numbers of the latest try in `attempt`, or None if that has no log."""

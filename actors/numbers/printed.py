@@ -121,6 +121,8 @@ class Scanner(Struct):
     """The previous try's numbers, until the first step shows whether this try continues them."""
     first_rung: int = 0
     """See `Collector.first_rung`."""
+    matched: set[str] = set()
+    """The names that the latest try has printed itself."""
 
     def restart(self) -> None:
         """Begin a new try of the job's command."""
@@ -128,6 +130,7 @@ class Scanner(Struct):
         if old and (old.step is not None or (self.earlier is None and self.series())):
             self.earlier = old
         self.history = None
+        self.matched = set()
 
     def lose_lines(self) -> None:
         """Note that the log lacks lines at this point."""
@@ -165,6 +168,7 @@ class Scanner(Struct):
 
     def _take_match(self, name: str, match: re.Match[str], is_unfinished: bool) -> None:
         history, line, value = self._history(), match.string, _value(match)
+        self.matched.add(name)
         if history.unconfirmed:
             history.unconfirmed.discard(name)
         other = match.re.search(line, match.end())

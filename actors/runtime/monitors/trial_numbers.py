@@ -75,11 +75,12 @@ class PrintedTrial:
                 continue
             # The log may not know yet that another try has begun.
             is_own = printed.at and job.began_at and printed.at >= job.began_at
-            if prune.number not in printed.series or not is_own:
+            scanner = self._readers[log].scanner
+            if not (is_own and prune.number in scanner.matched and prune.number in printed.series):
                 return Lack.NUMBER
             if STEP not in printed.series:
                 return Lack.STEP
-            if self._readers[log].starts_over:
+            if scanner.starts_over:
                 return Lack.RISING_STEP
             return printed.series[prune.number]
         return Lack.NUMBER

@@ -165,7 +165,7 @@ def test_a_resumed_try_is_not_judged_by_what_was_printed_after_its_checkpoint():
     loss = scanner.series()["loss"]
 
     assert rung_values(PRUNE, loss.steps, loss.values, {}) == {10: 0.5}
-    assert not scanner.starts_over
+    assert (scanner.matched, scanner.starts_over) == ({"step"}, False)
 
 
 def test_a_step_that_is_counted_anew_in_each_epoch_is_noticed():
