@@ -44,6 +44,10 @@ class ServiceLaws(Laws):
         self._paused_until = {}
         self._crashed = {}
         """The request on which each node has crashed, until its command begins again."""
+        self._unconfirmed = set()
+        """The attempts that have not been ready since the latest takeover."""
+        self.has_forgotten_losses = False
+        """Whether reports of losses went with the state file, and have yet to be repeated."""
         self._arrivals = {}
         """When each request's `stay` began.  It goes on if a crashed node returns to its entry."""
 
@@ -91,7 +95,9 @@ class ServiceLaws(Laws):
         self._repairs.clear()
         for request in self.requests.values():
             request.is_repair = False  # The file says that it ends, as for any lost node.
+        self._unconfirmed = {*self.requests}
         if not has_file:
+            self.has_forgotten_losses = any(one.is_lost for one in self.holding())
             self._updates.clear()
             for request in self.working():
                 if not self._is_current(request):  # Only the file had the spec to attach it with.
@@ -101,6 +107,7 @@ class ServiceLaws(Laws):
         for name, node in self.world.cluster.state.nodes.items():
             request = self.requests.get(self.world.identity(name))
             if request and node.record.ready and request.began_at is not None:
+                self._unconfirmed.discard(request.identity)
                 request.is_ready = not request.is_lost
                 if request.is_ready:
                     self._updates.discard(name)
@@ -112,7 +119,7 @@ class ServiceLaws(Laws):
         if world.is_over:
             return
         working = self.working()
-        if world.cluster.converged:
+        if world.cluster.converged and not self.has_forgotten_losses:
             self.require(len(working) == world.count, f"it has converged with {len(working)} nodes")
         for row in world.rows:
             is_within = len(self.working(row.kind)) <= (row.parallel or len(working))
@@ -170,7 +177,7 @@ class ServiceLaws(Laws):
         super().lost(identity)
         if request := self.requests.get(identity):
             self._repairs.pop(identity.node, None)
-            request.is_repair |= request.is_ready
+            request.is_repair |= request.is_ready and identity not in self._unconfirmed
             self._goes_down(request)
 
     def crashed(self, identity):
@@ -242,7 +249,8 @@ class ServiceLaws(Laws):
         if request.made_at is not None and not request.is_repair:  # It has failed anew.
             self._repairs.pop(identity.node, None)
         kind = request.row.kind
-        if self.world.was_unusable(request) and not self._must_end(request):
+        is_strike = self.world.was_unusable(request) and self._is_current(request)
+        if is_strike and not self._must_end(request):
             self._strikes[identity.node, kind] += 1
             if self._strikes[identity.node, kind] >= STRIKES:
                 self._paused_until[kind] = self.now + PAUSE_S - 60

@@ -50,6 +50,7 @@ class ServiceWorld(LastingWorld):
                 self.after(JOIN_S, partial(self._report_ready, life))
             if self.laws.requests[life.identity].is_lost:  # It is still silent.
                 self.report_lost(life.identity)
+        self.laws.has_forgotten_losses = False
 
     def report_lost(self, identity):
         if self.host_judges:
