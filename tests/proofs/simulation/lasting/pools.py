@@ -30,7 +30,10 @@ class PoolWorld(LastingWorld):
 
     def group(self, count):
         entries = (entry(row.kind, row.parallel, row.wait, row.failover) for row in self.rows)
-        return reusing(count, *entries, command=self.command, **self.life.keys)
+        keys = self.life.keys
+        if all(row.kind == "desk" for row in self.rows):  # The loader drops it for a local kind.
+            keys = keys | {"idle_timeout": None}
+        return reusing(count, *entries, command=self.command, **keys)
 
     def began(self, provider, life):
         self.laws.began(life)
