@@ -71,7 +71,7 @@ class Laws:
     # -- what happens to the reconciler -----------------------------------------------------------
 
     def edited(self):
-        """Note the list, and what the quote of a start, an edit or a takeover shows."""
+        """Note the list, and what the quote of a start or an edit shows."""
         cluster = self.world.cluster
         self._rows |= {row.kind: row for row in self.world.rows}
         shown = needs.needs_of(cluster.desired, PAID, needs.known_in_state(cluster.state))
@@ -84,6 +84,10 @@ class Laws:
         self._uncounted += self.world.per_hour * down / 3600
         if not has_file:
             self._uncounted += self.world.cost
+            # Such a start knows no results, so its quote is for all tasks again.
+            for need in needs.needs_of(self.world.cluster.desired, PAID, {}):
+                provider = need.key[1]
+                self._quote[provider] = max(self._quote.get(provider, 0), need.machines)
             # An attempt's number may be used again, unless a listing shows it.
             self.requests = {one.identity: one for one in self.holding()}
         self.seen["run: is taken over" if has_file else "run: loses its state file"] += 1

@@ -26,6 +26,8 @@ class PoolLaws(Laws):
         """The tasks whose present command has succeeded."""
         self.failed = set()
         self.is_disturbed = False
+        self._unknown = set()
+        """The tasks that ran when the state file was lost, until they begin again."""
         self._forgotten = set()
         """The tasks that may run again, since their success went with the state file."""
         self._idle_since = {}
@@ -59,6 +61,7 @@ class PoolLaws(Laws):
         self._idle_since.clear()
         if not has_file:
             self._forgotten |= self.succeeded
+            self._unknown = {*self._running()}
 
     def at_rest(self):
         super().at_rest()
@@ -115,6 +118,9 @@ class PoolLaws(Laws):
             return
         running = self._running()
         self.require(running.count(name) == 1, f"{name} runs twice at once")
+        if self.is_spent and name in self._unknown:  # It was stopped before its end was known.
+            self._forgotten.add(name)
+        self._unknown.discard(name)
         self.require(name not in self.succeeded - self._forgotten, f"{name} runs after its success")
         self.succeeded.discard(name)
         self._forgotten.discard(name)
