@@ -20,6 +20,7 @@ import json
 import os
 import re
 import stat
+import time
 from contextlib import suppress
 from functools import lru_cache
 
@@ -53,6 +54,8 @@ Once a limit is reached, jobs without `outputs` no longer have their folders pre
 are checked before a folder is added, so a single folder may have any size.
 """
 BEGUN, OUTPUTS_FILE, FOUND_FILE = "begun", "outputs.json", "found.json"
+TICK_MAX_MS = 20
+"""The longest wait for the next tick of the clock that dates files.  Linux's takes up to 10 ms."""
 IN_VAIN = "in-vain"
 NO_RESULTS = "no-results"
 ALL_MADE, CARRIED_MAX = ".cluster-reconciler-made*", 2 * 10**9
@@ -444,15 +447,32 @@ def note_start(
     if has_begun or not is_setup:  # Before that, all outputs in the folder are copies.
         note_unfetched(folder, outputs)
     if not is_setup and not has_begun:
-        if logs:
-            write_atomically(os.path.join(folder, BEGUN), os.fsencode("\0".join(logs)))
-        else:
-            write_file(os.path.join(folder, BEGUN), b"", 0)
+        _note_begun(folder, logs)
     with suppress(OSError):  # A full disk must not prevent the start.
         if is_setup:
             forget_sent(folder)
         else:
             _note_sent(folder)
+
+
+def _note_begun(folder: str, logs: Sequence[str]) -> None:
+    """Create the record `begun`, with a later time than any file that was written before it.
+
+    File times advance in ticks of some milliseconds, so the last file of a setup could get the same
+    time as the record, and pass for a result.  So this waits briefly for the next tick.
+    """
+    path = os.path.join(folder, BEGUN)
+    if logs:
+        write_atomically(path, os.fsencode("\0".join(logs)))
+    else:
+        write_file(path, b"", 0)
+    with suppress(OSError):  # Some network disks refuse `utime`.
+        created = os.stat(path).st_mtime_ns
+        for _ in range(TICK_MAX_MS):
+            os.utime(path)
+            if os.stat(path).st_mtime_ns > created:
+                return
+            time.sleep(0.001)
 
 
 def _note_sent(folder: str) -> None:

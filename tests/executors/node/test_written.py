@@ -65,6 +65,14 @@ def test_a_new_mode_or_a_hard_link_does_not_make_an_old_file_a_result(node):
     assert node.unwritten("out") == ["out"]
 
 
+def test_of_the_files_written_just_before_and_after_the_start_only_the_later_one_is_a_result(node):
+    (node.work / "of-setup").touch()
+    node.start()
+    (node.work / "of-command").touch()
+
+    assert files.left_behind(str(node.folder), str(node.work)) == ["of-command"]
+
+
 def test_what_a_second_setup_writes_does_not_count(node):
     node.start("out")
     node.start("out", is_setup=True)
