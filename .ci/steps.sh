@@ -56,7 +56,10 @@ run_step() {
   : >"$log"
   # With an `if` or `||` around the function, Bash would ignore `set -e` inside it.
   (
-    trap - INT QUIT # Bash makes a background job ignore these.
+    # Bash makes a background job ignore these signals.  Without a handler, it would also go on
+    # after a SIGINT that arrives just as a command ends.
+    trap 'exit 130' INT
+    trap - QUIT
     "step_${name//-/_}"
   ) >>"$log" 2>&1 &
   step=$!
