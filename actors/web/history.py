@@ -221,7 +221,7 @@ class _Track:
         elif step == Step.COMMAND_RUNS and self._is_job and phase in {None, "booting"}:
             self._begin("running", event)
         elif step == Step.DONE_BEFORE_GANG:
-            self._end(event, "succeeded", text)
+            self._conclude(event, "succeeded")
             self._begin("finishing", event)
         elif step == Step.STOPPING and phase in {"booting", "setup", "running"}:
             self._end(event, "stopped", text)
@@ -239,10 +239,11 @@ class _Track:
     def _conclude(self, event: RunEvent, outcome: Outcome) -> None:
         """Close the node's timeline with a final `outcome`, at the time of `event`.
 
-        The outcome is attached to the open segment.  If none is open, a "running" segment of zero
-        length is added to carry it.
+        The outcome is attached to the open segment.  A "running" segment of zero length is added if
+        none is open, or if a job's command has exited before its start could be reported.
         """
-        if self._phase is None:
+        has_exited = outcome == "succeeded" or event.exit_code is not None
+        if self._phase is None or (self._is_job and self._phase == "booting" and has_exited):
             self._begin("running", event)
         self._end(event, outcome, event.text)
 

@@ -1,15 +1,17 @@
 """The phases of nodes, from the events of real runs."""
 
+from datetime import UTC, datetime
 from itertools import pairwise
 
 import pytest
 
 from cluster_reconciler import Cluster
+from cluster_reconciler.actors.control.api.reports import RunEvent
 from cluster_reconciler.actors.logs import journal
 from cluster_reconciler.actors.web import history
 from cluster_reconciler.executors.provider import Wait
 from cluster_reconciler.executors.providers.memory import MemoryProvider
-from cluster_reconciler.messages import WaitKind
+from cluster_reconciler.messages import Step, WaitKind
 from tests.kits.control.customer import shop
 from tests.kits.runtime.cluster_kit import identity, start
 from tests.kits.waiting import DEADLINE_S, until
@@ -141,6 +143,24 @@ def test_the_timeline_shows_setup_and_run_phases_on_a_rented_machine(site, user,
     shop.write('setup = "true"\ncommand = "true"\nrestart = "never"', count=1)
     user("up --yes")
     Timeline(site, "job").becomes("w-0", "booting setup booting running:succeeded finishing")
+
+
+@pytest.mark.parametrize(
+    ("kind", "details", "concluded"),
+    [
+        ("succeeded", {}, ("running", "succeeded")),
+        ("stage", {"step": Step.DONE_BEFORE_GANG}, ("running", "succeeded")),
+        ("failed", {"exit_code": 4}, ("running", "failed")),
+        ("failed", {}, ("booting", "failed")),
+    ],
+)
+def test_a_job_whose_command_exits_before_its_start_is_reported_has_run(kind, details, concluded):
+    at = datetime(2026, 1, 1, tzinfo=UTC)
+    events = [RunEvent(at, "inserted", "w-0", 1, ""), RunEvent(at, kind, "w-0", 1, "", **details)]
+
+    spans = history.spans_of(events, is_job=True)
+
+    assert [(span.phase, span.outcome) for span in spans if span.outcome] == [concluded]
 
 
 @pytest.mark.parametrize(
