@@ -69,7 +69,9 @@ class ResultsFiles:
         try:
             path = self._table_of(node)
             digests = msgspec.json.decode(_hashes_of(path).read_bytes(), type=Digests)
-            _clear_old_link(node, path)
+            if _place_in_workdir(node):
+                path = _fresh_copy_of(path)
+                _clear_old_link(node, path)
         except (OSError, msgspec.DecodeError) as error:
             cause = f"its results_file cannot be prepared: {error}"
             raise CallFailed(EffectError(f"{cause}; check the disk, and restart it")) from error
@@ -140,6 +142,16 @@ def _prefix_of(node: ManagedNode) -> str:
 
 def _hashes_of(table: Path) -> Path:
     return table.with_suffix(".hashes")
+
+
+def _fresh_copy_of(table: Path) -> Path:
+    """Write the file behind the link in a `workdir` anew, since a try may have changed it.
+
+    In any other folder, the provider restores the table from the original.
+    """
+    copy = table.with_suffix(".linked")
+    write_whole(copy, table.read_bytes())
+    return copy
 
 
 def _place_in_workdir(node: ManagedNode) -> str:

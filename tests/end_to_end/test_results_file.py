@@ -152,6 +152,37 @@ def test_a_retry_under_another_reconciler_is_recorded_with_the_table_that_it_fin
 
 
 @pytest.mark.process
+@pytest.mark.parametrize(
+    ("place", "spoil"),
+    [
+        (COPY, "echo [] > trials.json"),
+        (COPY, "sed -i s/0.1/0.9/g trials.json"),
+        ('workdir = "."', "echo [] > trials.json"),
+        ('workdir = "."', "rm trials.json"),
+    ],
+)
+def test_a_retry_finds_the_true_table_after_a_try_has_changed_it(user, folder, place, spoil):
+    before = f"if mkdir ../tried; then {spoil}; exit 1; fi; "
+    write(folder, final=f"{place}\nretries = 1", before=before)
+
+    user("up")
+
+    assert [row["loss"] for row in picked(folder)["table"]["rows"]] == [0.1, 0.2, 0.3]
+    assert not os.path.lexists(folder / "trials.json")
+
+
+@pytest.mark.process
+def test_a_step_that_has_replaced_the_link_in_its_workdir_picks_no_winner_from_that(user, folder):
+    before = "if mkdir ../tried; then sed -i s/0.1/0.9/g trials.json; exit 1; fi; "
+    write(folder, final='workdir = "."\nretries = 1', before=before)
+
+    assert "cannot replace the file" in user("up", code=5)
+
+    assert not (folder / "picked").exists()
+    assert (folder / "trials.json").is_file()
+
+
+@pytest.mark.process
 def test_a_step_in_the_projects_folder_leaves_no_table_and_overwrites_none(user, folder):
     # given the link that a killed run has left
     write(folder, final='workdir = "."')

@@ -34,7 +34,7 @@ from cluster_reconciler.executors.providers.common.restoring import (
 from cluster_reconciler.executors.providers.digest import recipe_digest
 from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 from cluster_reconciler.executors.text import quoted, some
-from cluster_reconciler.messages import BootstrapSessionSpec, Lifecycle, LifeSpec
+from cluster_reconciler.messages import BootSpec, BootstrapSessionSpec, Lifecycle, LifeSpec
 
 LINK_BYTES_MIN = 1024 * 1024
 """The size from which a local output is hard-linked instead of copied."""
@@ -120,13 +120,15 @@ class WorkingFolder:
             )
         if self.workdir:  # It still has the files of `resumes`.
             life = replace(life, resumes="", shared=())
+        named = life.named_inputs
         if life.has_inputs and not self._delivered(INPUTS):
-            named = life.named_inputs
-            own = self._to_copy(named, lifecycle.inputs) if session.boot.has_own_files else {}
+            own = self._to_copy(named, session.boot)
             link_in(self.path, {name: named[name] for name in named if name not in own})
             self._bring_inputs(life, own)
         elif not self.workdir and (guard := guard_of(session)):
             code.until_steady(partial(self._restore, session, life, guard))
+        elif self.workdir and (table := lifecycle.results_file) in named:
+            link_in(self.path, {table: named[table]})  # A try may have removed or replaced it.
         recipe = recipe_digest(session)
         note_before(self._lease, self.path, lifecycle.outputs, recipe, is_setup=life.is_setup)
         files.note_start(self._lease, lifecycle.outputs, is_setup=life.is_setup)
@@ -207,14 +209,21 @@ class WorkingFolder:
     def _deliver(self, name: str, tree: Tree) -> None:
         deliver(tree, self._lease, self.path, name, notes_entries=not _is_small(tree))
 
-    def _to_copy(self, named: Mapping[str, str], inputs: Mapping[str, str]) -> dict[str, str]:
-        """Return the task's own files among the `named` ones, which also include its `inputs`.
+    def _to_copy(self, named: Mapping[str, str], boot: BootSpec) -> dict[str, str]:
+        """Return the task's own files and `results_file` among the `named` ones.
 
         They are copied, because `find -type f` and `gzip` skip or refuse links, and a write through
         one would change the original.  Behind a linked folder, a copy could replace the original.
         """
+        job = boot.lifecycle or Lifecycle()
+        if boot.has_own_files:
+            own = [name for name in named if name not in job.inputs]
+        elif job.results_file in named and not self.workdir:
+            own = [job.results_file]
+        else:
+            return {}
         work = os.path.realpath(self.path)
-        folders = {name: os.path.dirname(f"{work}/{name}") for name in named if name not in inputs}
+        folders = {name: os.path.dirname(f"{work}/{name}") for name in own}
         real = {folder for folder in {*folders.values()} if os.path.realpath(folder) == folder}
         return {name: named[name] for name, folder in folders.items() if folder in real}
 
