@@ -314,17 +314,21 @@ def _providers(group: GroupView) -> str:
 
 
 def _entries_table(status: RunStatus) -> str:
-    """Format a table with a line for each entry of each job that lists providers."""
+    """Format a table with a line for each entry of each group that lists providers."""
     tasks = Counter[tuple[str, str, str]]()
     for node, names in all_nodes(status):
         tasks[node.group, node.provider, node.state] += len(names)
-    entries = [(group.group, entry) for group in status.groups for entry in group.providers]
+    entries = [(group, entry) for group in status.groups for entry in group.providers]
     is_live = any(entry.state for _, entry in entries)
-    states = ("running", "succeeded") if is_live else ("succeeded", "failed")
+    states = ["running", "succeeded"] if is_live else ["succeeded", "failed"]
+    if not any(group.is_job for group, _ in entries):
+        states = [state for state in states if state == "running"]
     rows = []
     for group, entry in entries:
-        counts = (tasks[group, entry.provider, state] for state in states)
-        rows.append((group, entry.provider, *counts, entry.text))
+        counts = {state: tasks[group.group, entry.provider, state] for state in states}
+        if not group.is_job:  # A service's nodes have no result.
+            counts = {state: n for state, n in counts.items() if state == "running"}
+        rows.append((group.group, entry.provider, *map(counts.get, states), entry.text))
     return table(("GROUP", "PROVIDER", *map(str.upper, states), "STATE" if is_live else ""), rows)
 
 

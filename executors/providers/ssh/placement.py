@@ -178,12 +178,19 @@ class Placement:
                 faults.append(str(error))
         if faults and not full:
             raise ProviderError(f"no host is free: {some_faults([*faults, *silent, *marked])}")
-        advice = "add hosts, raise `slots`, or end another run there"
+        advice = self._advice_when_full(request.identity.node)
         taken = [f"all places are taken on {some(full)}; {advice}"] if full else []
         why = some_faults([*taken, *marked, *silent, *faults]) or f"{only} has left the list"
         lack = NoSlot(f"a free place: {why}", retry_after=self._pause(request.identity.node))
         lack.kind = WaitKind.CORDONED_SLOT if marked else WaitKind.SLOT
         raise lack
+
+    def _advice_when_full(self, node: LogicalNodeId) -> str:
+        groups = self.demand.groups() if self.demand else ()
+        on_each_provider = [group for group in groups if group.group_id == group_of(node)]
+        if len(on_each_provider) > 1 and not on_each_provider[0].boot.is_job:
+            return "it moves on by itself once another provider in its list takes it"
+        return "add hosts, raise `slots`, or end another run there"
 
     def why_barred(self, host: str) -> str:
         """If the user has taken this host out of service, return a message that says so and how to

@@ -35,6 +35,7 @@ def loaded(folder, steps):
         (step("mine.json", "matrix.f = ['mine.json']\nrow_files = ['f']"), "overlaps with"),
         (step("t.json", "matrix.f.files = '*.json'"), "the files of its matrix"),
         (step("t.json", "summary = '*.json'"), "its summary would read"),
+        (step("mine.json/t", "copy = '.'"), "where copy has a file"),
         (step("mine.json", "workdir = '.'"), "never overwritten"),
         (step("a/t.json", "workdir = '.'"), "no folder is created"),
         (step("t.json", "workdir = '.'\ncount = 2"), "would share 't.json'"),
@@ -51,6 +52,18 @@ def test_a_table_that_cannot_be_given_is_refused_with_its_line(tmp_path, steps, 
     assert cause in str(fault)
     assert fault.path.endswith(".results_file")
     assert fault.line
+
+
+@pytest.mark.parametrize("parent", ["absent", "folder", "ignored"])
+def test_a_table_may_lie_below_a_name_at_which_copy_brings_no_file(tmp_path, parent):
+    (tmp_path / "folder").mkdir()
+    (tmp_path / "folder/code.py").touch()
+    (tmp_path / "ignored").touch()
+    (tmp_path / ".gitignore").write_text("ignored")
+
+    shape = loaded(tmp_path, step(f"{parent}/t.json", "copy = '.'"))
+
+    assert shape.groups[-1].boot.lifecycle.results_file == f"{parent}/t.json"
 
 
 def test_groups_from_python_cannot_share_a_table_in_one_workdir(tmp_path):

@@ -8,7 +8,16 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler import ClusterShape, EventKind, Group, RetryPolicy, SshHost, SshProvider
+from cluster_reconciler import (
+    Cluster,
+    ClusterShape,
+    EventKind,
+    Group,
+    RetryPolicy,
+    SshHost,
+    SshProvider,
+)
+from cluster_reconciler.executors import MemoryProvider
 from cluster_reconciler.executors.node.directories import NodeDirectories
 from cluster_reconciler.executors.node.gpus.ledger import VISIBLE
 from cluster_reconciler.messages import AttemptIdentity, ProviderLimits, Room
@@ -109,6 +118,35 @@ def test_a_group_that_can_run_on_any_host_avoids_the_hosts_that_another_group_re
 
     found = {(n.node[:3], n.host, n.address) for n in cluster.wait_converged(DEADLINE_S).nodes}
     assert found == {("any", "h1", "127.0.0.1"), ("big", "h0", "fast.lab")}
+
+
+@pytest.mark.server
+def test_only_a_listed_service_that_waits_for_a_slot_is_told_that_it_moves_on_by_itself(lab):
+    def listed(name, **keys):
+        return Group(name, command="work", provider=["ssh", {"name": "b", "wait": "1h"}], **keys)
+
+    # given a host whose one slot is taken
+    ssh = SshProvider([lab.host().name], ssh_config=lab.config, slots=1)
+    first = group("first", 1)
+    with (
+        closing(ssh),
+        Cluster.start(shape(first), providers=[ssh, MemoryProvider("b")]) as run,
+    ):
+        run.wait_converged(DEADLINE_S)
+
+        # when further groups ask for it
+        job = listed("job", restart="never")
+        run.update_desired(shape(first, group("plain", 1), job, listed("worker")))
+
+        waiting = await_wait(run, "all places are taken")
+        until(lambda: len(waiting()) == 3, "all three wait")
+        advice = {node.node: node.waits_for.rpartition("; ")[2] for node in waiting()}
+
+    assert advice == {
+        "plain-0": "add hosts, raise `slots`, or end another run there",
+        "job-0": "add hosts, raise `slots`, or end another run there",
+        "worker-0": "it moves on by itself once another provider in its list takes it",
+    }
 
 
 @pytest.mark.server
