@@ -9,7 +9,7 @@ Only a request shows for certain whether a provider has a machine.  So an entry 
 is asked for one at a time, and later entries wait for its answer.  The task that it refuses stays
 there and keeps asking, until the rules of `moves.py` take it away.
 
-A service's nodes queue like tasks.  `policies/services.py` has what they need besides.  One that
+A service's nodes queue like tasks.  `policies/services/` has what they need besides.  One that
 has crashed is `assigned` its own entry even if that is full, since the free place is its own.
 With `reuse`, a free machine takes a task even if its entry is closed or rests.
 

@@ -20,7 +20,7 @@ from cluster_reconciler.decider.policies.hosts import HostPolicy
 from cluster_reconciler.decider.policies.lists import ListPolicy, ListRules, forget_room
 from cluster_reconciler.decider.policies.matrices import MatrixPolicy
 from cluster_reconciler.decider.policies.presumptions import PresumptionPolicy
-from cluster_reconciler.decider.policies.services import free_refused_nodes
+from cluster_reconciler.decider.policies.services.crashes import free_refused_nodes
 from cluster_reconciler.decider.revision import Rule, Situation
 from cluster_reconciler.decider.state import ManagedNode, life_of
 from cluster_reconciler.messages import NodeObservation

@@ -4,7 +4,7 @@ The rules are in `lives/`: `backlog.py` places the queued tasks, `moves.py` the 
 `failover.py` the failed ones.  `failing_providers.py` sets entries aside, and `spares.py` keeps
 the free machines of their pools.
 
-A service's nodes count as tasks here.  Their further rules are in `services.py`, beside this file.
+A service's nodes count as tasks here.  Their further rules are in `services/`, beside this file.
 """
 
 from collections.abc import Collection, Iterator
@@ -36,7 +36,9 @@ from cluster_reconciler.decider.notices import (
     ProviderSetAside,
 )
 from cluster_reconciler.decider.plan import ExpandedShape
-from cluster_reconciler.decider.policies.services import Departures, Pauses, stalled_repairs
+from cluster_reconciler.decider.policies.services.departures import Departures
+from cluster_reconciler.decider.policies.services.pauses import Pauses
+from cluster_reconciler.decider.policies.services.repairs import stalled_repairs
 from cluster_reconciler.decider.retry import END_OF_TIME
 from cluster_reconciler.decider.revision import UNCHANGED, NodeRevision, Revision, Situation
 from cluster_reconciler.decider.state import (

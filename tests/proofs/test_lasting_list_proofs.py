@@ -12,7 +12,8 @@ from cluster_reconciler.actors.testing import cluster
 from cluster_reconciler.decider import budget, limits, plan
 from cluster_reconciler.decider.lives import backlog, entries, pools, spares
 from cluster_reconciler.decider.lives.groups import Groups
-from cluster_reconciler.decider.policies import lists, services
+from cluster_reconciler.decider.policies import lists
+from cluster_reconciler.decider.policies.services import arrivals, departures, pauses
 from cluster_reconciler.executors.operations.checked_provider import CheckedProvider
 from cluster_reconciler.messages import Room, RunNodeGroupSpec
 from tests.kits.decider import lives_kit
@@ -75,7 +76,7 @@ def judge_a_lost_node_by_the_first_entry(put):
 
 
 def lose_the_turn_at_a_refusal(put):
-    put(services, "_with_turn_kept", lambda _old, new: new)
+    put(pauses, "with_turn_kept", lambda _old, new: new)
 
 
 def await_room_for_ever(put):
@@ -94,43 +95,43 @@ def wait_for_the_own_entry_again(put):
 
 
 def blame_the_entry_for_a_crash(put):
-    def wrong(self, situation, node, news, right=services.Pauses.fold):
+    def wrong(self, situation, node, news, right=pauses.Pauses.fold):
         folded = right(self, situation, node, news)
-        if folded.life and services.has_own_failure(folded.life):
+        if folded.life and pauses.has_own_failure(folded.life):
             self._until[node.record.desired.provider] = situation.now + timedelta(minutes=5)
         return folded
 
-    put(services.Pauses, "fold", wrong)
-    put(services, "_with_tie", lambda _old, new: new)  # A tied node would ignore the pause.
+    put(pauses.Pauses, "fold", wrong)
+    put(pauses, "with_tie", lambda _old, new: new)  # A tied node would ignore the pause.
 
 
 def pause_for_a_minute(put):
-    put(services, "RENTAL_PAUSE", timedelta(minutes=1))
+    put(pauses, "RENTAL_PAUSE", timedelta(minutes=1))
 
 
 def pause_for_good(put):
-    put(services, "RENTAL_PAUSE", timedelta(days=9))
+    put(pauses, "RENTAL_PAUSE", timedelta(days=9))
 
 
 def keep_the_surplus(put):
-    put(services.Departures, "_surplus", lambda _departures: ())
+    put(departures.Departures, "_surplus", lambda _departures: ())
 
 
 def never_return(put):
-    put(services.Departures, "_is_due", lambda *_: False)
+    put(departures.Departures, "_is_due", lambda *_: False)
 
 
 def return_all_at_once(put):
-    put(services.Departures, "_is_whole", lambda *_: True)
+    put(departures.Departures, "_is_whole", lambda *_: True)
 
 
 def count_a_stay_from_its_own_entry(put):
     def wrong(self):
         for entry in reversed(self._survey.entries):
             if entry.stay and entry.attempts:
-                yield entry.provider, max(map(services._arrived_at, entry.attempts)) + entry.stay
+                yield entry.provider, max(map(arrivals.arrived_at, entry.attempts)) + entry.stay
 
-    put(services.Departures, "_stay_ends", wrong)
+    put(departures.Departures, "_stay_ends", wrong)
 
 
 def take_a_full_entry_for_free(put):

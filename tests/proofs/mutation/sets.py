@@ -50,6 +50,7 @@ SETS = {
             "decider/folding/*.py",
             "decider/orders/*.py",
             "decider/policies/*.py",
+            "decider/policies/services/*.py",
             "messages/freshness.py",
             "messages/retry_policy.py",
         ),
