@@ -16,13 +16,20 @@ TRIALS_MIN = 3
 
 
 def rung_values(
-    prune: Prune, steps: Sequence[float], values: Sequence[float], known: RungValues
+    prune: Prune,
+    steps: Sequence[float],
+    values: Sequence[float],
+    known: RungValues,
+    since: float = -inf,
 ) -> RungValues:
-    """Return a trial's value at each rung: its best one up to its first report there.
+    """Return a try's value at each rung: its best one up to its first report there.
 
-    `steps` must increase.  A rung has no value if the trial reported nothing before the next one.
+    `steps` must increase.  A rung has no value if the try reported nothing before the next one.
     `known` has values of the same try that were read earlier, perhaps from lines that are now gone.
+    `since` is the first step of a try that may continue another.  The points before it are not its
+    own, and it has not passed the rungs before it.
     """
+    own = bisect_left(steps, since)
     best_of = min if prune.minimize else max
     found: RungValues = {}
     rung = prune.after
@@ -30,11 +37,11 @@ def rung_values(
         first = bisect_left(steps, rung)
         if rung in known:
             found[rung] = known[rung]
-        elif steps[first] < 2 * rung:
+        elif since <= rung and steps[first] < 2 * rung:
             found[rung] = None
             if isfinite(values[first]):
                 earlier = (value for value in found.values() if value is not None)
-                found[rung] = best_of([*earlier, *filter(isfinite, values[: first + 1])])
+                found[rung] = best_of([*earlier, *filter(isfinite, values[own : first + 1])])
         rung *= 2
     return found
 

@@ -121,8 +121,6 @@ class Scanner(Struct):
     """The previous try's numbers, until the first step shows whether this try continues them."""
     first_rung: int = 0
     """See `Collector.first_rung`."""
-    matched: set[str] = set()
-    """The names that the latest try has printed itself."""
 
     def restart(self) -> None:
         """Begin a new try of the job's command."""
@@ -130,7 +128,6 @@ class Scanner(Struct):
         if old and (old.step is not None or (self.earlier is None and self.series())):
             self.earlier = old
         self.history = None
-        self.matched = set()
 
     def lose_lines(self) -> None:
         """Note that the log lacks lines at this point."""
@@ -168,7 +165,6 @@ class Scanner(Struct):
 
     def _take_match(self, name: str, match: re.Match[str], is_unfinished: bool) -> None:
         history, line, value = self._history(), match.string, _value(match)
-        self.matched.add(name)
         if history.unconfirmed:
             history.unconfirmed.discard(name)
         other = match.re.search(line, match.end())
@@ -205,9 +201,6 @@ class Scanner(Struct):
         if earlier and earlier.first_step is not None and step > earlier.first_step:
             # Checkpoints at even intervals lose at most half of the work.
             if step >= (earlier.step or 0) / 2 and history.unconfirmed is None:
-                if self.first_rung:  # No trial is judged by work that it has lost.
-                    earlier.points.drop_from(step)
-                    earlier.held = {}
                 for name, series in history.points.series().items():
                     earlier.points.add(name, step, series.last)
                 history = self.history = earlier
@@ -228,6 +221,11 @@ class Scanner(Struct):
         if history.step is not None:
             found[STEP] = Series((), (), history.step, nan, nan)
         return {name: found[name] for name in self.patterns if name in found}
+
+    @property
+    def first_step(self) -> float | None:
+        """Return the first step that was printed."""
+        return self._history().first_step
 
     @property
     def starts_over(self) -> bool:

@@ -113,15 +113,6 @@ class Collector(Struct):
             growing = self._growing[name] = _Growing(first_rung=self.first_rung)
         growing.add(step, value)
 
-    def drop_from(self, step: float) -> None:
-        """Remove the points at this step and later, and the series that have no others."""
-        for name, growing in [*self._growing.items()]:
-            kept = bisect_left(growing.steps, step)
-            del growing.steps[kept:], growing.values[kept:]
-            growing.frozen = None
-            if not kept:
-                del self._growing[name]
-
     def series(self) -> dict[str, Series]:
         """Return the series so far, in the order in which their names first appeared."""
         return {name: growing.series() for name, growing in self._growing.items()}

@@ -48,6 +48,11 @@ def test_a_value_at_a_rung_is_the_best_up_to_the_first_report_there(prune, point
     assert rung_values(prune, [*points], [*points.values()], {}) == expected
 
 
+@pytest.mark.parametrize(("since", "expected"), [(10, {10: 5, 20: 4}), (15, {20: 4}), (21, {})])
+def test_a_later_try_has_values_only_from_its_own_first_step_on(since, expected):
+    assert rung_values(LOWEST, [5, 10, 15, 21], [1, 5, 4, 6], {}, since) == expected
+
+
 def test_values_that_were_read_from_lost_lines_still_count():
     assert rung_values(LOWEST, [15, 20], [7, 8], {10: 1}) == {10: 1, 20: 1}
 

@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Iterator
 from enum import Enum, auto
 from hashlib import sha256
+from math import inf
 from pathlib import Path
 
 from msgspec import Struct
@@ -46,11 +47,25 @@ class Source(Struct, frozen=True):
             return {}
         return {name: scalars[name] for name in (STEP, self.prune.number)}
 
+    def is_later_try(self, job: JobRecord) -> bool:
+        """Return whether the job may continue an earlier try, on whichever machine that ran."""
+        first_life = 2 if self.lifecycle.setup_key else 1
+        got_files = job.is_retry_in_place or job.is_exempt or bool(job.made_from.checkpoint)
+        return got_files or job.life > first_life
+
     def basis(self) -> str:
         """Return a digest of all settings that decide a trial's values at the rungs."""
         prune = self.prune
         parts = prune.minimize, prune.maximize, prune.after, self.patterns or self.lifecycle.summary
         return sha256(ascii(parts).encode()).hexdigest()[:16]
+
+
+class Curve(Struct, frozen=True):
+    """The points of a trial's number."""
+
+    series: Series
+    since: float = -inf
+    """The step from which the points are the latest try's own, if that may continue another."""
 
 
 class PrintedTrial:
@@ -63,26 +78,28 @@ class PrintedTrial:
         self._homes = homes
         self._readers: dict[Path, PrintedReader] = {}
 
-    def read(self, job: JobRecord, _listed: Listing) -> Series | Lack:
+    def read(self, job: JobRecord, _listed: Listing) -> Curve | Lack:
         """Return the curve that the try has printed so far."""
         prune = self._source.prune
         for log in self._logs_of(job):
             if log not in self._readers:
                 scanner = Scanner(self._source.patterns, first_rung=prune.after)
                 self._readers[log] = PrintedReader(log, scanner)
-            printed = self._readers[log].read(job.attempt)
+            reader = self._readers[log]
+            printed = reader.read(job.attempt)
             if printed is None:
                 continue
             # The log may not know yet that another try has begun.
             is_own = printed.at and job.began_at and printed.at >= job.began_at
-            scanner = self._readers[log].scanner
-            if not (is_own and prune.number in scanner.matched and prune.number in printed.series):
+            if not (is_own and prune.number in printed.series):
                 return Lack.NUMBER
-            if STEP not in printed.series:
+            if reader.scanner.first_step is None:
                 return Lack.STEP
-            if scanner.starts_over:
+            if reader.scanner.starts_over:
                 return Lack.RISING_STEP
-            return printed.series[prune.number]
+            if self._source.is_later_try(job):
+                return Curve(printed.series[prune.number], reader.scanner.first_step)
+            return Curve(printed.series[prune.number])
         return Lack.NUMBER
 
     def _logs_of(self, job: JobRecord) -> Iterator[Path]:
@@ -98,16 +115,18 @@ class SummaryTrial:
     def __init__(self, source: Source) -> None:
         self._source = source
         self._reader = SummaryReader(source.prune.after)
-        self._first_seen: str | None = None
+        self._old_points: set[str] | None = None
+        """The points at the first look, if the files may have rows from before this try."""
 
-    def read(self, job: JobRecord, listed: Listing) -> Series | Lack:
+    def read(self, job: JobRecord, listed: Listing) -> Curve | Lack:
         """Return the curve that the try has written so far."""
         folder = self._folder_of(job, listed)
         if folder is None:
             return Lack.NUMBER
         path = self._source.lifecycle.with_values(job.values).summary
         is_shared = self._source.in_workdir and job.absent_summary != path
-        may_be_old = is_shared or job.is_retry_in_place or bool(job.made_from.checkpoint)
+        is_later_try = self._source.is_later_try(job)
+        may_be_old = is_shared or is_later_try
         summary = self._reader.read(
             folder,
             path,
@@ -119,17 +138,19 @@ class SummaryTrial:
         if name not in summary.series:  # `results` adds the prefix to a name that is taken.
             name = name.removeprefix("summary.")
         series = summary.series.get(name)
-        if may_be_old and job.outcome == "started" and not self._has_moved(series):
-            return Lack.NUMBER
+        if may_be_old and self._old_points is None:
+            self._old_points = {*_points_of(series)} if series else set()
         if series is None:
             return Lack.NUMBER
-        return series if self._reader.has_steps(name) else Lack.STEP
-
-    def _has_moved(self, series: Series | None) -> bool:
-        """Return whether the curve has changed since the first look, and so is this try's."""
-        end = ascii(series and (series.steps[-1], series.last))  # As text, NaN equals itself.
-        self._first_seen = self._first_seen or end
-        return end != self._first_seen
+        if not self._reader.has_steps(name):
+            return Lack.STEP
+        if self._old_points is None:
+            return Curve(series)
+        since = _first_step_after(self._old_points, series)
+        if is_later_try:
+            return Curve(series, since)
+        # In a workdir, the curve is an earlier run's until it changes.  Its steps then start over.
+        return Lack.NUMBER if since == inf and job.outcome == "started" else Curve(series)
 
     def _folder_of(self, job: JobRecord, listed: Listing) -> str | None:
         home = self._source.lifecycle.outputs_to
@@ -143,8 +164,26 @@ class SummaryTrial:
         return None
 
 
-def values_of(prune: Prune, curve: Series | Lack, known: RungValues) -> RungValues | Lack:
+def _points_of(series: Series) -> list[str]:
+    """Return the points as texts, in which NaN equals itself."""
+    return [*map(ascii, zip(series.steps, series.values, strict=True))]
+
+
+def _first_step_after(old_points: set[str], series: Series) -> float:
+    """Return the step that follows the last of the `old_points`, or infinity if none does."""
+    since = inf
+    for step, point in zip(reversed(series.steps), reversed(_points_of(series)), strict=True):
+        if point in old_points:
+            break
+        since = step
+    return since
+
+
+def values_of(prune: Prune, curve: Curve | Lack, known: RungValues) -> RungValues | Lack:
     """Return the curve's values at the rungs, or why it has none."""
     if isinstance(curve, Lack):
         return curve
-    return rung_values(prune, curve.steps, curve.values, known) or Lack.RUNG
+    found = rung_values(prune, curve.series.steps, curve.series.values, known, curve.since)
+    if found or curve.since > prune.after:  # No setting is at fault if a try began beyond the rung.
+        return found
+    return Lack.RUNG

@@ -1,5 +1,6 @@
 """Which numbers get a trial pruned.  The nodes are simulated, and their summaries real."""
 
+import itertools
 import random
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -8,10 +9,12 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import Group, ShapeFileError
+from cluster_reconciler.actors.control.api.reports import RunEvent
 from cluster_reconciler.actors.driver.view import DriverView
-from cluster_reconciler.actors.numbers.printed import Scanner
+from cluster_reconciler.actors.logs.journal import Journal
 from cluster_reconciler.actors.numbers.series import Collector
 from cluster_reconciler.actors.records.live import Label, write_label
+from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.runtime.monitors.pruning import Pruning
 from cluster_reconciler.decider.pruning import rung_values
 from cluster_reconciler.messages.lifecycle import Prune
@@ -62,6 +65,11 @@ class Sweep:
             **fields,
         )
 
+    def retry(self, n):
+        self.world.exit(f"t-{n}", code=1)
+        self.world.run(60)
+        self.begin(n, is_retry_in_place=True)
+
     def edit(self, n, **fields):
         self.records[n] = replace(self.records[n], **fields)
 
@@ -74,11 +82,21 @@ class Sweep:
         run_id = self.world.cluster.desired.run_id
         write_label(str(live), Label(run_id, job.attempt, now, job.life, written_at=now))
 
+    def succeed(self, n, *rows):
+        outputs = Path(self.folder, f"t-{n}")
+        outputs.mkdir()
+        (outputs / "m.csv").write_text("\n".join(("step,loss", *rows, "")))
+        self.edit(n, outcome="succeeded", outputs=outputs.name)
+
     def pruned(self, rounds=2):
         for _ in range(rounds):
             self.monitor.step()
             self.world.settle()
         return [*self.world.cluster.desired.pruned]
+
+    def values(self, n):
+        rungs = self.records[n].rungs
+        return rungs.values if rungs else {}
 
     def latest(self):
         return {job.task: job for job in self.records.values()}
@@ -91,6 +109,44 @@ class Sweep:
 
     def homes(self):
         return set()
+
+
+class PrintingSweep(Sweep):
+    """Its trials print their numbers into real logs."""
+
+    def __init__(self, folder):
+        super().__init__(folder)
+        self.run_folder = folder
+        self.journal = Journal(folder, is_job=lambda _: True)
+        self.ticks = itertools.count(1)
+
+    def group(self):
+        return super().group(scalars={"step": "step {}", "loss": "loss {}"})
+
+    def prints(self, n, *lines):
+        job = self.records[n]
+        for line, tick in zip(lines, self.ticks, strict=False):
+            at = BEGAN + timedelta(seconds=tick)
+            about = {"stream": "stdout", "line_number": tick, "line": line}
+            self.journal.add_output(
+                ClusterEvent(at, EventKind.OUTPUT, job.node, job.attempt, "", **about)
+            )
+        self.journal.flush()
+
+    def retry(self, n):
+        super().retry(n)
+        job = self.records[n]
+        at = BEGAN + timedelta(seconds=next(self.ticks))
+        self.journal.add(RunEvent(at, "restarted", job.node, job.attempt, "", same_machine=True))
+
+
+@pytest.fixture
+def printing(tmp_path):
+    """The first two trials have printed good values at the first rung."""
+    sweep = PrintingSweep(tmp_path)
+    sweep.prints(0, "step 10 loss 1")
+    sweep.prints(1, "step 10 loss 2")
+    return sweep
 
 
 @pytest.fixture
@@ -107,7 +163,7 @@ def test_a_poor_trial_is_pruned_once_it_has_lost_in_two_rounds(sweep):
 
     assert sweep.pruned(rounds=1) == []
     assert sweep.pruned(rounds=1) == ["t-2"]
-    assert sweep.records[2].rungs.values == {10: 8}
+    assert sweep.values(2) == {10: 8}
 
 
 @pytest.mark.parametrize(
@@ -139,37 +195,82 @@ def test_the_numbers_of_a_try_that_was_given_up_prune_no_other_trial(sweep, outc
 
 
 def test_a_retry_is_not_judged_by_the_rows_that_its_first_try_has_left(sweep):
-    sweep.world.exit("t-2", code=1)
-    sweep.world.run(60)
-    sweep.begin(2, is_retry_in_place=True)
+    sweep.retry(2)
 
     sweep.write(2, "5,9", "10,9")
     assert sweep.pruned() == []
 
     sweep.write(2, "5,9", "10,9", "5,8", "10,7")
-    assert sweep.pruned() == ["t-2"] and sweep.records[2].rungs.values == {10: 7}
+    assert sweep.pruned() == ["t-2"] and sweep.values(2) == {10: 7}
 
 
-def scanned(*tries):
-    scanner = Scanner({"step": "step {}", "loss": "loss {}"}, first_rung=PRUNE.after)
-    for lines in tries:
-        scanner.restart()
-        for line in lines:
-            scanner.take(line)
-    return scanner
+RETRIES = pytest.mark.parametrize(
+    ("first", "second", "values"),
+    [
+        ([(5, 0.1)], [(10, 7)], {10: 7}),
+        ([(5, 9), (10, "nan")], [(11, 0.5)], {}),
+        ([(5, 1), (10, 1), (20, "nan")], [(19, 0.5)], {}),
+        ([(5, 1), (10, 1), (20, "nan")], [(19, 4), (21, 3)], {20: 3}),
+    ],
+    ids=["from scratch", "after a divergence", "resumed", "resumed and at the next rung"],
+)
 
 
-def test_a_resumed_try_is_not_judged_by_what_was_printed_after_its_checkpoint():
-    scanner = scanned(["step 10 loss 0.5", "step 20 loss nan"], ["step 15", "step 20"])
+@RETRIES
+def test_a_retry_counts_only_with_what_it_has_printed_itself(printing, first, second, values):
+    printing.prints(2, *(f"step {step} loss {loss}" for step, loss in first))
+    printing.retry(2)
 
-    loss = scanner.series()["loss"]
+    printing.prints(2, "loss 0.2", *(f"step {step} loss {loss}" for step, loss in second))
+    printing.pruned()
 
-    assert rung_values(PRUNE, loss.steps, loss.values, {}) == {10: 0.5}
-    assert (scanner.matched, scanner.starts_over) == ({"step"}, False)
+    assert printing.values(2) == values
 
 
-def test_a_step_that_is_counted_anew_in_each_epoch_is_noticed():
-    assert scanned(["step 10 loss 3", "step 20 loss 2", "step 10 loss 1"]).starts_over
+@RETRIES
+def test_a_retry_counts_only_with_the_rows_that_it_has_appended(sweep, first, second, values):
+    sweep.retry(2)
+    sweep.write(2, *(f"{step},{loss}" for step, loss in first))
+    sweep.pruned()
+
+    sweep.write(2, *(f"{step},{loss}" for step, loss in first + second))
+    sweep.pruned()
+
+    assert sweep.values(2) == values
+
+
+def test_a_retry_on_another_machine_has_no_value_at_a_rung_before_its_first_step(printing):
+    printing.retry(2)
+    printing.edit(2, is_retry_in_place=False)
+
+    printing.prints(2, "step 19 loss 0.5")
+    printing.pruned()
+
+    assert printing.values(2) == {}
+
+
+def test_a_retry_that_ends_unwatched_is_not_compared_and_causes_no_warning(sweep):
+    sweep.retry(2)
+
+    sweep.succeed(2, "5,0.1", "10,7")
+    sweep.pruned()
+
+    assert sweep.values(2) == {}
+    assert not any(sweep.warnings.values())
+
+
+def test_a_first_try_has_a_value_at_a_rung_that_lies_before_its_first_report(printing):
+    printing.prints(2, "step 12 loss 7")
+
+    printing.pruned()
+
+    assert printing.values(2) == {10: 7}
+
+
+def test_a_printed_step_that_is_counted_anew_in_each_epoch_is_not_judged(printing):
+    printing.prints(2, "step 10 loss 9", "step 20 loss 8", "step 10 loss 7", "step 15 loss 6")
+
+    assert printing.pruned() == []
 
 
 def test_a_later_reconciler_compares_with_the_recorded_values(sweep):
