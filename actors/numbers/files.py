@@ -3,6 +3,7 @@
 import os
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import pairwise
 from math import isnan, nan
 from typing import BinaryIO
 
@@ -127,6 +128,18 @@ def merged(files: Mapping[str, Numbers]) -> tuple[dict[str, Cell], dict[str, Ser
     if series and any(map(is_event_file, files)):
         cells = {"step": max(curve.steps[-1] for curve in series.values()), **cells}
     return cells, series, note
+
+
+def falls_in(files: Mapping[str, Numbers], column: str) -> int:
+    """Return how often the step of a `merged` series goes back, in a file or between two."""
+    names = {name for numbers in files.values() for name in numbers.with_steps}
+    for name in filter(column.endswith, names):
+        holders = [path for path, numbers in files.items() if name in numbers.collector]
+        if paths := _columns(name, holders).get(column):
+            steps = [files[path].collector.series()[name].steps for path in paths]
+            between = sum(later[0] < earlier[-1] for earlier, later in pairwise(steps))
+            return between + sum(files[path].falls.counts[name] for path in paths)
+    return 0
 
 
 def _columns(name: str, paths: list[str]) -> dict[str, list[str]]:

@@ -1,6 +1,7 @@
 """Turns the rows of a log, or a JSON document, into table cells and series."""
 
 import json
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from math import nan
@@ -54,6 +55,25 @@ class _StoppedColumns:
             self.names |= lacking
 
 
+class _Falls:
+    """Counts how often the step of each series has gone back."""
+
+    def __init__(self) -> None:
+        self.counts: Counter[str] = Counter()
+        self._total = 0
+        self._latest: dict[str, tuple[float, int]] = {}
+        """The latest step of each series, with the `_total` at that time."""
+
+    def follow(self, name: str, step: float) -> None:
+        latest, total = self._latest.get(name, (step, self._total))
+        if step < latest:
+            self.counts[name] += 1
+            self._total += 1
+        elif step == latest and total < self._total:  # The end of each epoch has the same step.
+            self.counts[name] += 1
+        self._latest[name] = step, self._total
+
+
 class Numbers:
     """Holds what was read from one file: the last value of each name, and its series."""
 
@@ -67,6 +87,8 @@ class Numbers:
         """Says whether the file is a log of rows or events, rather than one JSON object."""
         self._may_hold_old_rows = may_hold_old_rows
         self._first_rung = first_rung
+        self.falls = _Falls()
+        """Follows the steps only for `prune`.  Unlike the values, it outlasts `forget`."""
         self.forget("")
 
     def forget(self, note: str) -> None:
@@ -112,6 +134,8 @@ class Numbers:
                 self.collector.add(name, step, cell)
                 if step is not None:
                     self.with_steps.add(name)
+                    if self._first_rung:
+                        self.falls.follow(name, step)
 
     def add_row(self, row: dict[str, Cell], prefix: str = "") -> None:
         """Add a row's values, with `prefix` before their names.  Pass no empty cells."""

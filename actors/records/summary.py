@@ -13,13 +13,20 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.numbers.files import (
     FileReader,
+    falls_in,
     fault_of,
     merged,
     oldest_first,
     version_of,
 )
 from cluster_reconciler.actors.numbers.formats import is_event_file
-from cluster_reconciler.actors.numbers.rows import INTEGER_MAX, Cell, Unusable, with_distinct_names
+from cluster_reconciler.actors.numbers.rows import (
+    INTEGER_MAX,
+    Cell,
+    Numbers,
+    Unusable,
+    with_distinct_names,
+)
 from cluster_reconciler.actors.numbers.series import NAMES_MAX, Series
 from cluster_reconciler.executors.text import shortened
 from cluster_reconciler.messages.lifecycle import has_wildcard
@@ -55,6 +62,7 @@ class SummaryReader:
         """Pass the `after` of `prune` to get series that are exact at its rungs."""
         self._first_rung = first_rung
         self._files: dict[str, FileReader] = {}
+        self._numbers: dict[str, Numbers] = {}
         self._key: object = None
         self._may_hold_old_rows = False
         self._summary = Summary()
@@ -106,6 +114,10 @@ class SummaryReader:
         # A column that `merged` has named after its file is in no collector.
         return all(numbers.has_steps for numbers in read)
 
+    def falls(self, name: str) -> int:
+        """Return how often the step of the series `name` goes back.  This needs `first_rung`."""
+        return falls_in(self._numbers, name)
+
     def _parse(
         self,
         folder: str,
@@ -142,6 +154,7 @@ class SummaryReader:
             self._files[path] = file
             numbers[name] = file.numbers
             faults += (f"{name} {fault}" for fault in file.faults if fault)
+        self._numbers = numbers
         cells, series, note = merged(numbers)
         if not (series or faults or is_growing) and self.has_rows:
             note = f"{pattern} has no numbers"

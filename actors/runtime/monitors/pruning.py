@@ -159,7 +159,10 @@ def _words_for(lack: Lack, prune: Prune, *, is_printed: bool) -> tuple[str, str]
     if lack is Lack.RUNG:
         return f"without {prune.number} at the first rung, step {prune.after}", "lower prune.after"
     if lack is Lack.RISING_STEP:
-        return "with a step that has started over", 'count the epochs, as with step = "epoch {}"'
+        remedy = 'count the epochs, as with step = "epoch {}"'
+        if not is_printed:
+            remedy = "count its summary's step across the epochs, or give each row a column epoch"
+        return "with a step that has started over", remedy
     missing = prune.number if lack is Lack.NUMBER else f"a step for {prune.number}"
     remedy = "compare its log with the patterns in scalars"
     if not is_printed:

@@ -117,6 +117,8 @@ class SummaryTrial:
         self._reader = SummaryReader(source.prune.after)
         self._old_points: set[str] | None = None
         """The points at the first look, if the files may have rows from before this try."""
+        self._falls_max = 0
+        """How often the step may go back, because an earlier try or run has ended there."""
 
     def read(self, job: JobRecord, listed: Listing) -> Curve | Lack:
         """Return the curve that the try has written so far."""
@@ -138,15 +140,24 @@ class SummaryTrial:
         if name not in summary.series:  # `results` adds the prefix to a name that is taken.
             name = name.removeprefix("summary.")
         series = summary.series.get(name)
+        falls = self._reader.falls(name)
         if may_be_old and self._old_points is None:
             self._old_points = {*_points_of(series)} if series else set()
+            if series and (is_later_try or job.outcome == "started"):
+                self._falls_max = falls + 1  # This try may not have added a point yet.
+            if not is_shared:  # Each earlier try explains one fall at most.
+                self._falls_max = min(self._falls_max, max(1, job.life - 1))
         if series is None:
             return Lack.NUMBER
         if not self._reader.has_steps(name):
             return Lack.STEP
+        if falls > self._falls_max:
+            return Lack.RISING_STEP
         if self._old_points is None:
             return Curve(series)
         since = _first_step_after(self._old_points, series)
+        if since < inf:  # From now on, a step that goes back is this try's own doing.
+            self._falls_max = falls
         if is_later_try:
             return Curve(series, since)
         # In a workdir, the curve is an earlier run's until it changes.  Its steps then start over.

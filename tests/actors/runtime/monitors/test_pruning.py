@@ -14,6 +14,7 @@ from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.logs.journal import Journal
 from cluster_reconciler.actors.numbers.series import Collector
 from cluster_reconciler.actors.records.live import Label, write_label
+from cluster_reconciler.actors.records.summary import SummaryReader
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.runtime.monitors.pruning import Pruning
 from cluster_reconciler.decider.pruning import rung_values
@@ -82,10 +83,10 @@ class Sweep:
         run_id = self.world.cluster.desired.run_id
         write_label(str(live), Label(run_id, job.attempt, now, job.life, written_at=now))
 
-    def succeed(self, n, *rows):
+    def succeed(self, n, *rows, header="step,loss"):
         outputs = Path(self.folder, f"t-{n}")
         outputs.mkdir()
-        (outputs / "m.csv").write_text("\n".join(("step,loss", *rows, "")))
+        (outputs / "m.csv").write_text("\n".join((header, *rows, "")))
         self.edit(n, outcome="succeeded", outputs=outputs.name)
 
     def pruned(self, rounds=2):
@@ -271,6 +272,79 @@ def test_a_printed_step_that_is_counted_anew_in_each_epoch_is_not_judged(printin
     printing.prints(2, "step 10 loss 9", "step 20 loss 8", "step 10 loss 7", "step 15 loss 6")
 
     assert printing.pruned() == []
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        ["5,,9", "10,,9", "5,,8", "10,,8", "15,,8"],
+        ["5,1,", "10,1,9", "5,1,", "10,1,8"],
+    ],
+    ids=["several times in an epoch", "at the end of each epoch"],
+)
+def test_a_summary_whose_step_starts_over_is_not_judged_and_gets_a_warning(sweep, rows):
+    sweep.write(2, *rows, header="step,train,loss")
+    assert sweep.pruned() == [] and sweep.values(2) == {}
+
+    sweep.succeed(2, *rows, header="step,train,loss")
+    sweep.pruned()
+
+    [warning] = filter(None, sweep.warnings.values())
+    assert "a step that has started over" in warning and "column epoch" in warning
+
+
+@pytest.mark.parametrize(
+    ("header", "rows"),
+    [
+        ("epoch,step,loss", ["0,0,9", "0,5,9", "1,0,9", "1,5,8"]),
+        ("step,loss", ["5,9", "10,9", "10,8"]),
+        ("step,train,loss", ["5,1,", "9,1,", "5,,9", "15,1,", "10,,8"]),
+    ],
+    ids=["with epochs", "a repeated evaluation", "a late evaluation"],
+)
+def test_a_step_that_only_seems_to_start_over_is_used(sweep, header, rows):
+    sweep.write(2, *rows, header=header)
+
+    sweep.pruned()
+
+    assert sweep.values(2) == {10: 8}
+
+
+def test_the_step_of_a_retry_may_go_back_only_before_its_own_rows(sweep):
+    rows = ["2,9", "4,9", "6,9"]
+    sweep.retry(2)
+    sweep.write(2, *rows)
+    sweep.pruned()
+
+    sweep.write(2, *rows, "4,1", "10,1")
+    sweep.pruned()
+    assert sweep.values(2) == {10: 1}
+
+    sweep.write(2, *rows, "4,1", "10,1", "2,0.5", "10,0.5")
+    sweep.pruned()
+    assert sweep.values(2) == {}
+
+
+def test_a_retry_is_not_judged_if_its_first_try_has_counted_anew_in_each_epoch(sweep):
+    rows = ["2,9", "12,9"] * 3
+    sweep.retry(2)
+    sweep.write(2, *rows)
+    sweep.pruned()
+
+    sweep.write(2, *rows, "2,1", "10,1")
+    sweep.pruned()
+
+    assert sweep.values(2) == {}
+
+
+def test_a_step_that_starts_over_in_the_next_file_is_counted(tmp_path):
+    for name in "m0.csv", "m1.csv":
+        (tmp_path / name).write_text("step,loss\n5,2\n10,1\n")
+    reader = SummaryReader(PRUNE.after)
+
+    reader.read(str(tmp_path), "m*.csv")
+
+    assert reader.falls("loss") == 1
 
 
 def test_a_later_reconciler_compares_with_the_recorded_values(sweep):
