@@ -2,10 +2,13 @@
 
 The rungs are at the steps `after`, twice that, four times, and so on.  A trial is compared only at
 its latest rung, with every trial that has reached that rung so far.  So no trial waits for another.
+
+A rung may be the last step, where stopping a trial would save nothing and lose its model.  So a
+trial is pruned only once it, or another, has shown that the training goes on beyond the rung.
 """
 
 from bisect import bisect_left
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from math import inf, isfinite
 
 from cluster_reconciler.messages.lifecycle import Prune, Pruned
@@ -46,12 +49,24 @@ def rung_values(
     return found
 
 
+def goes_on(values: RungValues, steps: Sequence[float], latest_step: float) -> bool:
+    """Return whether a trial has got beyond the report that gave its value at its latest rung.
+
+    `steps` are those of the number's reports.  `latest_step` may have come without the number.
+    """
+    if not values:
+        return False
+    first = bisect_left(steps, max(values))
+    return first < len(steps) and steps[first] < latest_step
+
+
 def to_prune(
-    prune: Prune, trials: Mapping[str, RungValues], running: Iterable[str]
+    prune: Prune, trials: Mapping[str, RungValues], running: Iterable[str], going_on: Container[str]
 ) -> dict[str, Pruned]:
     """Return the `running` trials that at least half of all trials beat at their latest rung.
 
-    `trials` has the values of all trials that may be compared, including the running ones.
+    `trials` has the values of all trials that may be compared, including the running ones.  At the
+    highest rung that any has reached, only the trials in `going_on` can lose.  See `goes_on`.
     """
     scores: dict[int, list[float]] = {}
     for of_trial in trials.values():
@@ -64,6 +79,8 @@ def to_prune(
         if not trials[name]:
             continue
         rung = max(trials[name])
+        if rung == max(scores) and name not in going_on:
+            continue
         value = trials[name][rung]
         among = len(scores[rung])
         better = bisect_left(scores[rung], _score(prune, value))

@@ -10,7 +10,7 @@ from cluster_reconciler.actors.store.file import version_of
 from cluster_reconciler.decider.lives.overtaken import without_pruning
 from cluster_reconciler.decider.orders import shapes
 from cluster_reconciler.decider.plan import expand_shape
-from cluster_reconciler.decider.pruning import rung_values, to_prune
+from cluster_reconciler.decider.pruning import goes_on, rung_values, to_prune
 from cluster_reconciler.messages import NEXT_GENERATION, OrderNodes
 from cluster_reconciler.messages.freshness import Assessment, Wanted, assess, to_rerun, to_run
 from cluster_reconciler.messages.lifecycle import Prune, Pruned
@@ -72,16 +72,41 @@ def test_values_that_were_read_from_lost_lines_still_count():
 def test_a_trial_is_pruned_if_half_of_at_least_three_are_strictly_better(prune, values, pruned):
     trials = {n: {10: value} for n, value in enumerate(values)}
 
-    assert [*to_prune(prune, trials, trials)] == pruned
+    assert [*to_prune(prune, trials, trials, going_on=trials)] == pruned
 
 
 def test_only_a_running_trial_is_judged_and_only_at_its_latest_rung():
     trials = {"a": {10: 1}, "b": {10: 2}, "late": {10: 9, 20: 8}, "ended": {10: 7}, "new": {}}
     trials |= {"c": {10: 3}, "poor": {10: 6}}
 
-    pruned = to_prune(LOWEST, trials, ["late", "new", "poor"])
+    pruned = to_prune(LOWEST, trials, ["late", "new", "poor"], going_on=trials)
 
     assert pruned == {"poor": Pruned("loss", 10, 6, rank=4, among=6)}
+
+
+@pytest.mark.parametrize(
+    ("best", "going_on", "pruned"),
+    [({10: 1}, (), []), ({10: 1}, {"poor"}, ["poor"]), ({10: 1, 20: 1}, (), ["poor"])],
+)
+def test_a_trial_is_pruned_only_once_it_or_another_has_gone_beyond_the_rung(best, going_on, pruned):
+    trials = {"best": best, "good": {10: 2}, "poor": {10: 3}}
+
+    assert [*to_prune(LOWEST, trials, ["poor"], going_on)] == pruned
+
+
+@pytest.mark.parametrize(
+    ("values", "steps", "latest_step", "expected"),
+    [
+        ({}, [5], 6, False),
+        ({10: 1}, [5, 12], 12, False),
+        ({10: 1}, [5, 12], 13, True),
+        ({10: 1}, [10, 15], 15, True),
+        ({10: 1, 20: 1}, [10, 15, 20], 20, False),
+        ({10: 1}, [5], 13, False),
+    ],
+)
+def test_a_trial_goes_on_once_its_step_is_beyond_its_report(values, steps, latest_step, expected):
+    assert goes_on(values, steps, latest_step) == expected
 
 
 def trials(prune=LOWEST, **keys):

@@ -19,7 +19,7 @@ parallel = 4
 command = '''
 echo $x >> HERE/witness; echo $x > saved
 [ $x -lt 3 ] || until [ -e HERE/report ]; do sleep 0.1; done
-echo "step 10: loss $x"
+echo "step 10: loss $x"; echo "step 11: training"
 [ $x -lt 3 ] || until [ -e HERE/end ]; do sleep 0.1; done'''
 outputs = ["saved"]
 scalars = { step = "step {}:", loss = "loss {}" }

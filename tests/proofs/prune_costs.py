@@ -21,7 +21,7 @@ import time
 from pathlib import Path
 
 from cluster_reconciler import Cluster
-from cluster_reconciler.decider.pruning import rung_values, to_prune
+from cluster_reconciler.decider.pruning import goes_on, rung_values, to_prune
 from cluster_reconciler.messages.lifecycle import Prune
 from tests.kits.waiting import until
 from tests.proofs.command_line import parser_of
@@ -42,11 +42,16 @@ class Ours:
     def __init__(self, after):
         self.prune = Prune(minimize="value", after=after)
         self.trials = {}
+        self.going_on = set()
 
     def report(self, trial, curve, running):
         """Take a trial's curve so far, and return the running trials that must stop."""
-        self.trials[trial] = rung_values(self.prune, range(1, len(curve) + 1), curve, {})
-        return to_prune(self.prune, self.trials, running & self.trials.keys())
+        steps = range(1, len(curve) + 1)
+        self.trials[trial] = rung_values(self.prune, steps, curve, {})
+        self.going_on.discard(trial)
+        if goes_on(self.trials[trial], steps, steps[-1]):
+            self.going_on.add(trial)
+        return to_prune(self.prune, self.trials, running & self.trials.keys(), self.going_on)
 
 
 class Optuna:

@@ -13,6 +13,7 @@ from cluster_reconciler.actors.driver.view import DriverView
 from cluster_reconciler.actors.records.recorder import Recorder
 from cluster_reconciler.actors.runtime.monitors.cohorts import Cohorts
 from cluster_reconciler.actors.runtime.monitors.trial_numbers import (
+    Curve,
     Lack,
     PrintedTrial,
     Source,
@@ -23,7 +24,7 @@ from cluster_reconciler.actors.system.text import one_line
 from cluster_reconciler.decider import ManagedNode
 from cluster_reconciler.decider.life import RUNNING
 from cluster_reconciler.decider.orders.verdicts import may_be_pruned
-from cluster_reconciler.decider.pruning import to_prune
+from cluster_reconciler.decider.pruning import goes_on, to_prune
 from cluster_reconciler.decider.state import life_of
 from cluster_reconciler.executors.origins import Listing, names_in
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId, OrderNodes, RunNodeGroupSpec
@@ -54,6 +55,7 @@ class _Try:
         """The values that an earlier reconciler has read."""
         self.reader: PrintedTrial | SummaryTrial | None = None
         self.lack: Lack | None = None
+        self.goes_on = False
 
 
 class _Sweep:
@@ -103,13 +105,16 @@ class _Sweep:
             own.reader = None
             return
         own.reader = own.reader or self._new_reader()
-        found = values_of(self.source.prune, own.reader.read(job, listed), own.inherited)
+        curve = own.reader.read(job, listed)
+        found = values_of(self.source.prune, curve, own.inherited)
         values: RungValues = {}
         if not isinstance(found, Lack):
             values = found
         elif found in {Lack.NUMBER, Lack.STEP}:  # A file may be missing for a moment, or for good.
             values = own.rungs.values
         own.lack = found if isinstance(found, Lack) and not values else None
+        if isinstance(curve, Curve):
+            own.goes_on = goes_on(values, curve.series.steps, curve.latest_step)
         # A trial is recorded as pruned while it still runs.
         is_final = job.outcome == "succeeded" or bool(job.pruned and job.ended_at)
         rungs = Rungs(self.basis, values, is_final)
@@ -130,9 +135,11 @@ class _Sweep:
         lost_before = self._losers
         self._losers = set()
         running = {job.node: job for job in jobs if self._may_be_pruned(job)}
+        going_on = {name for name, job in running.items() if self._tries[_try_of(job)].goes_on}
         for cohort in self._cohorts.of(jobs, shape) if running else ():
             trials = {job.node: self._tries[_try_of(job)].rungs.values for job in cohort}
-            losers = to_prune(self.source.prune, trials, filter(running.__contains__, trials))
+            judged = filter(running.__contains__, trials)
+            losers = to_prune(self.source.prune, trials, judged, going_on)
             for name, cause in losers.items():
                 job = running[name]
                 self._losers.add(_try_of(job))

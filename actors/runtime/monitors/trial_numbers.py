@@ -64,6 +64,8 @@ class Curve(Struct, frozen=True):
     """The points of a trial's number."""
 
     series: Series
+    latest_step: float
+    """The step that the try has reached.  A printed step may be ahead of the points."""
     since: float = -inf
     """The step from which the points are the latest try's own, if that may continue another."""
 
@@ -97,9 +99,8 @@ class PrintedTrial:
                 return Lack.STEP
             if reader.scanner.starts_over:
                 return Lack.RISING_STEP
-            if self._source.is_later_try(job):
-                return Curve(printed.series[prune.number], reader.scanner.first_step)
-            return Curve(printed.series[prune.number])
+            since = reader.scanner.first_step if self._source.is_later_try(job) else -inf
+            return Curve(printed.series[prune.number], printed.series[STEP].last, since)
         return Lack.NUMBER
 
     def _logs_of(self, job: JobRecord) -> Iterator[Path]:
@@ -154,14 +155,16 @@ class SummaryTrial:
         if falls > self._falls_max:
             return Lack.RISING_STEP
         if self._old_points is None:
-            return Curve(series)
+            return Curve(series, series.steps[-1])
         since = _first_step_after(self._old_points, series)
         if since < inf:  # From now on, a step that goes back is this try's own doing.
             self._falls_max = falls
         if is_later_try:
-            return Curve(series, since)
+            return Curve(series, series.steps[-1], since)
         # In a workdir, the curve is an earlier run's until it changes.  Its steps then start over.
-        return Lack.NUMBER if since == inf and job.outcome == "started" else Curve(series)
+        if since == inf and job.outcome == "started":
+            return Lack.NUMBER
+        return Curve(series, series.steps[-1])
 
     def _folder_of(self, job: JobRecord, listed: Listing) -> str | None:
         home = self._source.lifecycle.outputs_to

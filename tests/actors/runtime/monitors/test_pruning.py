@@ -160,17 +160,34 @@ def sweep(tmp_path):
 
 
 def test_a_poor_trial_is_pruned_once_it_has_lost_in_two_rounds(sweep):
-    sweep.write(2, "5,9", "10,8")
+    sweep.write(2, "5,9", "10,8", "15,8")
 
     assert sweep.pruned(rounds=1) == []
     assert sweep.pruned(rounds=1) == ["t-2"]
     assert sweep.values(2) == {10: 8}
 
 
+def test_a_poor_trial_may_save_its_model_if_the_rung_is_the_last_step(sweep):
+    sweep.succeed(0, "10,1")
+    sweep.succeed(1, "10,2")
+
+    sweep.write(2, "10,8")
+
+    assert sweep.pruned() == [] and sweep.values(2) == {10: 8}
+
+
+def test_a_later_printed_step_shows_that_a_poor_trial_goes_on(printing):
+    printing.prints(2, "step 12 loss 8", "saving step 12")
+    assert printing.pruned() == []
+
+    printing.prints(2, "step 13")
+    assert printing.pruned() == ["t-2"]
+
+
 @pytest.mark.parametrize(
     ("header", "rows"),
     [
-        ("step,other", ["10,9"]),
+        ("step,other", ["10,9", "15,9"]),
         ("loss", ["9"] * 20),
         ("step,loss", ["9,9"]),
         ("step,other,loss", [row for step in range(20) for row in (f"{step},1,", ",,9")]),
@@ -190,7 +207,7 @@ def test_the_numbers_of_a_try_that_was_given_up_prune_no_other_trial(sweep, outc
     else:
         sweep.edit(0, outcome=outcome)
 
-    sweep.write(2, "10,9")
+    sweep.write(2, "10,9", "15,9")
 
     assert sweep.pruned() == []
 
@@ -198,10 +215,10 @@ def test_the_numbers_of_a_try_that_was_given_up_prune_no_other_trial(sweep, outc
 def test_a_retry_is_not_judged_by_the_rows_that_its_first_try_has_left(sweep):
     sweep.retry(2)
 
-    sweep.write(2, "5,9", "10,9")
+    sweep.write(2, "5,9", "10,9", "15,9")
     assert sweep.pruned() == []
 
-    sweep.write(2, "5,9", "10,9", "5,8", "10,7")
+    sweep.write(2, "5,9", "10,9", "15,9", "5,8", "10,7", "15,7")
     assert sweep.pruned() == ["t-2"] and sweep.values(2) == {10: 7}
 
 
@@ -353,7 +370,7 @@ def test_a_later_reconciler_compares_with_the_recorded_values(sweep):
         sweep.edit(n, outcome="succeeded", rungs=replace(sweep.records[n].rungs, is_final=True))
     sweep.start_monitor()
 
-    sweep.write(2, "10,9")
+    sweep.write(2, "10,9", "15,9")
 
     assert sweep.pruned() == ["t-2"]
 
@@ -372,7 +389,7 @@ def test_printed_numbers_are_not_read_before_the_logs_are_open(tmp_path):
 def test_values_that_were_recorded_for_another_number_do_not_count(sweep):
     sweep.edit(0, outcome="succeeded", rungs=Rungs("other", {10: 1}, is_final=True))
 
-    sweep.write(2, "10,9")
+    sweep.write(2, "10,9", "15,9")
 
     assert sweep.pruned() == []
 
@@ -380,7 +397,7 @@ def test_values_that_were_recorded_for_another_number_do_not_count(sweep):
 def test_a_stale_trial_prunes_no_current_one(sweep):
     sweep.edit(0, made_from=MadeFrom(command="before an edit"))
 
-    sweep.write(2, "10,9")
+    sweep.write(2, "10,9", "15,9")
 
     assert sweep.pruned() == []
 

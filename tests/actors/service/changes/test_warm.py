@@ -188,7 +188,8 @@ def test_an_interrupted_rerun_of_all_jobs_on_reused_machines_can_be_resumed(user
 
 @pytest.mark.process
 def test_an_up_that_repeats_a_pruned_trial_starts_a_new_run(user, shop):
-    command = "echo step 10: loss $x; until [ $x -lt 3 -o -e FOLDER/end ]; do sleep 0.1; done"
+    command = "echo step 10: loss $x; echo step 11:; "
+    command += "until [ $x -lt 3 -o -e FOLDER/end ]; do sleep 0.1; done"
     keys = 'scalars = { step = "step {}:", loss = "loss {}" }\nmatrix.x = [1, 2, 3]\nparallel = 1\n'
     keys += 'prune = { minimize = "loss", after = 10 }\n'
     shop.write(f'{KEPT}{keys}command = "{command}"', count=1)
