@@ -123,7 +123,7 @@ class _Progress(Struct):
 
 
 class PrintedReader:
-    """Reads the numbers that a job's latest try has printed itself, again and again."""
+    """Reads a job's numbers again and again, and keeps its progress in memory."""
 
     def __init__(self, log: Path, scanner: Scanner) -> None:
         self._reader = OutputReader(log)
@@ -140,11 +140,7 @@ class PrintedReader:
         starts = [start for start in self._reader.starts("") if start[0] == attempt]
         if not starts:
             return None
-        last = starts[-1]
-        if last != self._progress.start:  # `read_on` skips the lines of earlier starts.
-            unused = Scanner(self.scanner.patterns, first_rung=self.scanner.first_rung)
-            self._progress = _Progress(unused, bookmark=self._progress.bookmark, start=last)
-        self._progress.read_on(self._reader, last)
+        self._progress.read_on(self._reader, starts[-1])
         return Printed(self.scanner.series(), at=self._progress.at)
 
 

@@ -120,12 +120,15 @@ class Scanner(Struct):
     earlier: _History | None = None
     """The previous try's numbers, until the first step shows whether this try continues them."""
     first_rung: int = 0
-    """See `Collector.first_rung`."""
+    """See `Collector.first_rung`.  With it, a try never inherits the numbers of another."""
+    earliest_step: float | None = None
+    """The lowest step at which any try has begun."""
 
     def restart(self) -> None:
         """Begin a new try of the job's command."""
         old = self.history
-        if old and (old.step is not None or (self.earlier is None and self.series())):
+        has_numbers = old and (old.step is not None or (self.earlier is None and self.series()))
+        if has_numbers and not self.first_rung:
             self.earlier = old
         self.history = None
 
@@ -196,6 +199,8 @@ class Scanner(Struct):
         history, earlier, self.earlier = self._history(), self.earlier, None
         if history.first_step is None:
             history.first_step = step
+            if self.earliest_step is None or step < self.earliest_step:
+                self.earliest_step = step
         if history.step is not None and step < history.step:
             history.starts_over = True
         if earlier and earlier.first_step is not None and step > earlier.first_step:

@@ -47,12 +47,6 @@ class Source(Struct, frozen=True):
             return {}
         return {name: scalars[name] for name in (STEP, self.prune.number)}
 
-    def is_later_try(self, job: JobRecord) -> bool:
-        """Return whether the job may continue an earlier try, on whichever machine that ran."""
-        first_life = 2 if self.lifecycle.setup_key else 1
-        got_files = job.is_retry_in_place or job.is_exempt or bool(job.made_from.checkpoint)
-        return got_files or job.life > first_life
-
     def basis(self) -> str:
         """Return a digest of all settings that decide a trial's values at the rungs."""
         prune = self.prune
@@ -68,6 +62,11 @@ class Curve(Struct, frozen=True):
     """The step that the try has reached.  A printed step may be ahead of the points."""
     since: float = -inf
     """The step from which the points are the latest try's own, if that may continue another."""
+
+
+def _is_resumed(job: JobRecord) -> bool:
+    """Return whether the job has got the checkpoint or the outputs of an earlier execution."""
+    return job.is_exempt or bool(job.made_from.checkpoint)
 
 
 class PrintedTrial:
@@ -95,11 +94,13 @@ class PrintedTrial:
             is_own = printed.at and job.began_at and printed.at >= job.began_at
             if not (is_own and prune.number in printed.series):
                 return Lack.NUMBER
-            if reader.scanner.first_step is None:
+            first_step = reader.scanner.first_step
+            if first_step is None:
                 return Lack.STEP
             if reader.scanner.starts_over:
                 return Lack.RISING_STEP
-            since = reader.scanner.first_step if self._source.is_later_try(job) else -inf
+            may_continue = _is_resumed(job) or first_step != reader.scanner.earliest_step
+            since = first_step if may_continue else -inf
             return Curve(printed.series[prune.number], printed.series[STEP].last, since)
         return Lack.NUMBER
 
@@ -128,7 +129,7 @@ class SummaryTrial:
             return Lack.NUMBER
         path = self._source.lifecycle.with_values(job.values).summary
         is_shared = self._source.in_workdir and job.absent_summary != path
-        is_later_try = self._source.is_later_try(job)
+        is_later_try = self._may_be_later_try(job)
         may_be_old = is_shared or is_later_try
         summary = self._reader.read(
             folder,
@@ -165,6 +166,11 @@ class SummaryTrial:
         if since == inf and job.outcome == "started":
             return Lack.NUMBER
         return Curve(series, series.steps[-1])
+
+    def _may_be_later_try(self, job: JobRecord) -> bool:
+        """Return whether the command may have run before.  Unlike a log, a summary cannot tell."""
+        first_life = 2 if self._source.lifecycle.setup_key else 1
+        return _is_resumed(job) or job.is_retry_in_place or job.life > first_life
 
     def _folder_of(self, job: JobRecord, listed: Listing) -> str | None:
         home = self._source.lifecycle.outputs_to

@@ -19,7 +19,7 @@ from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.runtime.monitors.pruning import Pruning
 from cluster_reconciler.decider.pruning import rung_values
 from cluster_reconciler.messages.lifecycle import Prune
-from cluster_reconciler.messages.records import JobRecord, MadeFrom, Rungs
+from cluster_reconciler.messages.records import Fingerprints, JobRecord, MadeFrom, Rungs
 from tests.kits.decider.lives_kit import World, grid
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
@@ -257,9 +257,8 @@ def test_a_retry_counts_only_with_the_rows_that_it_has_appended(sweep, first, se
     assert sweep.values(2) == values
 
 
-def test_a_retry_on_another_machine_has_no_value_at_a_rung_before_its_first_step(printing):
-    printing.retry(2)
-    printing.edit(2, is_retry_in_place=False)
+def test_a_trial_that_got_a_checkpoint_has_no_value_at_a_rung_before_its_first_step(printing):
+    printing.edit(2, made_from=MadeFrom(checkpoint=(Fingerprints(),)))
 
     printing.prints(2, "step 19 loss 0.5")
     printing.pruned()
@@ -277,7 +276,11 @@ def test_a_retry_that_ends_unwatched_is_not_compared_and_causes_no_warning(sweep
     assert not any(sweep.warnings.values())
 
 
-def test_a_first_try_has_a_value_at_a_rung_that_lies_before_its_first_report(printing):
+@pytest.mark.parametrize("earlier", [None, "no data", "step 12 loss 0.1"])
+def test_a_try_from_scratch_has_a_value_at_a_rung_before_its_first_report(printing, earlier):
+    if earlier:
+        printing.prints(2, earlier)
+        printing.retry(2)
     printing.prints(2, "step 12 loss 7")
 
     printing.pruned()

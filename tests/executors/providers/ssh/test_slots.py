@@ -139,8 +139,8 @@ def test_only_a_listed_service_that_waits_for_a_slot_is_told_that_it_moves_on_by
         run.update_desired(shape(first, group("plain", 1), job, listed("worker")))
 
         waiting = await_wait(run, "all places are taken")
-        until(lambda: len(waiting()) == 3, "all three wait")
-        advice = {node.node: node.waits_for.rpartition("; ")[2] for node in waiting()}
+        nodes = until(lambda: len(found := waiting()) == 3 and found, "all three wait")
+        advice = {node.node: node.waits_for.rpartition("; ")[2] for node in nodes}
 
     assert advice == {
         "plain-0": "add hosts, raise `slots`, or end another run there",
